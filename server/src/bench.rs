@@ -15,8 +15,11 @@ use crate::cli::{BenchArgs, BenchCommand, ConnectionArgs, Failure, print_note};
 
 /// Runs a benchmark until it finishes, or until the process receives SIGINT or SIGTERM.
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
-    let issuer = |dir: &Path, node| certificates(dir, node).map_err(|error| error.to_string());
-    internal::run_local(args, issuer).await.map_err(failure)
+    let issue_certificates =
+        |dir: &Path, node| peer_certificates(dir, node).map_err(|error| error.to_string());
+    internal::run_local(args, issue_certificates)
+        .await
+        .map_err(to_failure)
 }
 
 /// The subcommands of `multiraft bench`.
@@ -39,13 +42,13 @@ impl BenchSubcommand {
             Self::Offline(command) => run(BenchArgs { command }).await,
             Self::Workload(command) => {
                 let running = command.run(|connection| (connection.options(), connection.json));
-                running.await.map_err(failure)
+                running.await.map_err(to_failure)
             }
         }
     }
 }
 
-fn failure(error: Error) -> Failure {
+fn to_failure(error: Error) -> Failure {
     match error {
         Error::Bench(error) => Failure::node("bench", error),
         Error::Client(error) => error.into(),
@@ -54,7 +57,7 @@ fn failure(error: Error) -> Failure {
 }
 
 /// Returns the peer certificates of a benchmark node. The first call for a node creates them below `dir`.
-fn certificates(dir: &Path, node: u32) -> Result<Authentication, Failure> {
+fn peer_certificates(dir: &Path, node: u32) -> Result<Authentication, Failure> {
     let dir = dir.join("certs");
     if !dir.exists() {
         certs::make_authorities(&dir, CLUSTER_ID)?;

@@ -58,24 +58,24 @@ impl CertsSubcommand {
 
 fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
     make_authorities(dir, *cluster)?;
-    let shown = dir.display();
+    let dir_text = dir.display();
     print_message(&format!(
-        "{shown} has the authorities of cluster {cluster}. Now make certificates for each node and for the \
+        "{dir_text} has the authorities of cluster {cluster}. Now make certificates for each node and for the \
          operator:\n  \
-         multiraft certs node --dir {shown} --node 1 --host NAME-OR-ADDRESS\n  \
-         multiraft certs client --dir {shown} --name {OPERATOR}"
+         multiraft certs node --dir {dir_text} --node 1 --host NAME-OR-ADDRESS\n  \
+         multiraft certs client --dir {dir_text} --name {OPERATOR}"
     ))
 }
 
 /// Creates both CAs of a cluster in `dir`: one for clients and one for peers.
 pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|source| Failure::file(dir, source))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|source| Failure::file(dir, source))?;
     let mut files = Vec::new();
-    for (name, subjects) in [(CLIENT_CA, "clients"), (PEER_CA, "nodes")] {
+    for (name, holders) in [(CLIENT_CA, "clients"), (PEER_CA, "nodes")] {
         // The name is random, because revocation lists distinguish the old CA from the new one by name during a rotation.
         let mut params = authority_params(
-            &format!("multiraft {subjects} {:08x}", rand::random::<u32>()),
+            &format!("multiraft {holders} {:08x}", rand::random::<u32>()),
             AUTHORITY_DAYS,
         )?;
         let cluster = cluster_uri(cluster).try_into().map_err(failure)?;
@@ -107,8 +107,8 @@ impl Holder {
 
     /// Returns the file stems of the server certificate and of the peer certificate.
     fn file_names(self) -> [String; 2] {
-        let own = self.title().replace(' ', "-");
-        [own.clone(), format!("{own}-peer")]
+        let server_stem = self.title().replace(' ', "-");
+        [server_stem.clone(), format!("{server_stem}-peer")]
     }
 
     fn uris(self, cluster: u64) -> Result<Vec<String>, Failure> {
@@ -128,46 +128,51 @@ fn node(args: &HolderArgs) -> Result<(), Failure> {
     let (dir, seat) = (&args.dir, args.seat);
     let holder = seat.map(Holder::Seats).or(args.node.map(Holder::Node));
     let holder = holder.expect("clap requires a seat or a node");
-    let cluster = make_for(holder, dir, &args.host, args.days)?;
+    let cluster = issue_node_certificates(holder, dir, &args.host, args.days)?;
     let title = holder.title();
-    let identity = seat.map_or(title.clone(), |(first, _)| {
+    let identity_flags = seat.map_or(title.clone(), |(first, _)| {
         format!("seat {first} --join RAFT_ADDRESS")
     });
     let file = |name: &str, extension| path(dir, name, extension).display().to_string();
-    let [own, peer] = holder.file_names();
+    let [server_stem, peer_stem] = holder.file_names();
     let (ca, peer_ca) = (file(CLIENT_CA, "pem"), file(PEER_CA, "pem"));
     print_message(&format!(
         "{title} needs its four files, {ca} and {peer_ca}, and is started with:"
     ))?;
     print_line(&format!(
-        "multiraft serve --{identity} --cluster-id {cluster} \\\n  \
+        "multiraft serve --{identity_flags} --cluster-id {cluster} \\\n  \
          --peer-cert-file {} --peer-key-file {} --peer-trusted-ca-file {peer_ca} \\\n  \
          --cert-file {} --key-file {} --trusted-ca-file {ca}",
-        file(&peer, "pem"),
-        file(&peer, "key"),
-        file(&own, "pem"),
-        file(&own, "key"),
+        file(&peer_stem, "pem"),
+        file(&peer_stem, "key"),
+        file(&server_stem, "pem"),
+        file(&server_stem, "key"),
     ))
 }
 
 /// Issues a node's server certificate and peer certificate. Returns the cluster id that is stored in the CA.
 pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u64, Failure> {
-    make_for(Holder::Node(node), dir, hosts, days)
+    issue_node_certificates(Holder::Node(node), dir, hosts, days)
 }
 
-fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u64, Failure> {
-    let (clients, peers) = (
+fn issue_node_certificates(
+    holder: Holder,
+    dir: &Path,
+    hosts: &[String],
+    days: u16,
+) -> Result<u64, Failure> {
+    let (client_ca, peer_ca) = (
         Authority::open(dir, CLIENT_CA)?,
         Authority::open(dir, PEER_CA)?,
     );
     let name = format!("multiraft {}", holder.title());
     let mut for_clients = params(&name, days)?;
-    let always = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
-    for_clients.subject_alt_names = names(&[&always, hosts].concat())?;
+    let local_hosts = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
+    for_clients.subject_alt_names = names(&[&local_hosts, hosts].concat())?;
     for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
     let mut for_peers = params(&name, days)?;
-    for uri in holder.uris(peers.cluster)? {
+    for uri in holder.uris(peer_ca.cluster)? {
         let uri = uri.try_into().map_err(failure)?;
         for_peers.subject_alt_names.push(SanType::URI(uri));
     }
@@ -175,23 +180,23 @@ fn make_for(holder: Holder, dir: &Path, hosts: &[String], days: u16) -> Result<u
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let [own, peer] = holder.file_names();
-    let for_clients = clients.sign(own, &for_clients)?;
-    let for_peers = peers.sign(peer, &for_peers)?;
+    let [server_stem, peer_stem] = holder.file_names();
+    let for_clients = client_ca.sign(server_stem, &for_clients)?;
+    let for_peers = peer_ca.sign(peer_stem, &for_peers)?;
     save(dir, &[for_clients, for_peers])?;
-    Ok(peers.cluster)
+    Ok(peer_ca.cluster)
 }
 
 /// Returns the paths of the peer certificate, key and CA for a node whose certificates [`make_node`] has issued.
 pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
-    let [_, peer] = Holder::Node(node).file_names();
-    let file = |extension| path(dir, &peer, extension);
+    let [_, peer_stem] = Holder::Node(node).file_names();
+    let file = |extension| path(dir, &peer_stem, extension);
     CertificateFiles::new(file("pem"), file("key"), path(dir, PEER_CA, "pem"))
 }
 
 fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let (dir, name) = (&args.dir, format!("client-{}", args.name));
-    let clients = Authority::open(dir, CLIENT_CA)?;
+    let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = names(&args.host)?;
     if !args.host.is_empty() {
@@ -200,7 +205,7 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
             .push(SanType::URI(TENANT_URI.try_into().map_err(failure)?));
     }
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    save(dir, &[clients.sign(name.clone(), &params)?])?;
+    save(dir, &[client_ca.sign(name.clone(), &params)?])?;
     print_line(&format!(
         "client subcommands use it with:\n--cacert {} --cert {} --key {}",
         path(dir, CLIENT_CA, "pem").display(),
@@ -229,7 +234,7 @@ impl Authority {
             })
         };
         let (certificate, key) = (read("pem")?, read("key")?);
-        let cluster = cluster_of(&certificate).ok_or_else(|| {
+        let cluster = cluster_id_in(&certificate).ok_or_else(|| {
             refused(format!(
                 "{} is not of `multiraft certs init`: sign with the tools of its authority",
                 path(dir, name, "pem").display()
@@ -255,7 +260,7 @@ fn cluster_uri(cluster: u64) -> String {
     format!("multiraft://{cluster}")
 }
 
-fn cluster_of(authority: &str) -> Option<u64> {
+fn cluster_id_in(authority: &str) -> Option<u64> {
     let pem = Pem::iter_from_buffer(authority.as_bytes()).next()?.ok()?;
     let certificate = pem.parse_x509().ok()?;
     let names = certificate.subject_alternative_name().ok()??;
@@ -293,8 +298,8 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
         file.parent().unwrap_or(file),
         file.file_stem().unwrap_or_default(),
     );
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.map_err(|source| Failure::file(dir, source))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.map_err(|source| Failure::file(dir, source))?;
     let mut params = params("multiraft", days)?;
     params.subject_alt_names = names(hosts)?;
     let key = new_key()?;
@@ -315,8 +320,8 @@ fn path(dir: &Path, name: &str, extension: &str) -> PathBuf {
 }
 
 /// Writes the certificates and their keys. If a write fails, the files that were already written are removed.
-fn save(dir: &Path, signed: &[IssuedCertificate]) -> Result<(), Failure> {
-    let files = signed.iter().flat_map(|(name, certificate, key)| {
+fn save(dir: &Path, issued: &[IssuedCertificate]) -> Result<(), Failure> {
+    let files = issued.iter().flat_map(|(name, certificate, key)| {
         let certificate = (path(dir, name, "pem"), certificate.pem());
         [(path(dir, name, "key"), key.serialize_pem()), certificate]
     });
@@ -327,10 +332,10 @@ fn save(dir: &Path, signed: &[IssuedCertificate]) -> Result<(), Failure> {
             existing.display()
         )));
     }
-    for (at, (path, text)) in files.iter().enumerate() {
+    for (written_count, (path, text)) in files.iter().enumerate() {
         ignore::ignore_if_secret(path);
         if let Err(source) = write_new(path, text) {
-            for (path, _) in &files[..at] {
+            for (path, _) in &files[..written_count] {
                 std::fs::remove_file(path).ok(); // best effort; the write error is reported below
             }
             return Err(Failure::file(path, source));

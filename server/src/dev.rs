@@ -34,7 +34,7 @@ use crate::cli::{
 use crate::stop::StopSignals;
 
 /// Upper bound for the groups in the table that is printed at the start.
-const LISTED_GROUPS: u32 = 16;
+const MAX_LISTED_GROUPS: u32 = 16;
 /// Upper bound for the wait until all groups have a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Node i serves the dedicated port of group 1 at the base port + this offset + i.
@@ -42,13 +42,13 @@ const GROUP_PORT_OFFSET: u16 = 50;
 /// The zones, which are assigned to the nodes round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
 /// Upper bound for the groups that one call bootstraps.
-const GROUPS_PER_CALL: usize = 5_000;
+const MAX_GROUPS_PER_CALL: usize = 5_000;
 
 /// Runs a cluster until Ctrl-C.
 pub async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.fresh {
         let stored = stored_nodes(&args.data_dir)?;
-        if stored.iter().any(|node| is_open(node)) {
+        if stored.iter().any(|node| is_log_locked(node)) {
             let what = "a cluster that is running: stop it first";
             return refuse_data(&args, what);
         }
@@ -69,8 +69,8 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let backup = has_directory
         .then(|| backup::prepare(&args.data_dir))
         .transpose()?;
-    let began = Instant::now();
-    let bar = progress(u64::from(args.groups));
+    let started_at = Instant::now();
+    let bar = progress_bar(u64::from(args.groups));
     bar.set_message(format!("starting {} nodes", args.nodes));
     let mut nodes = Vec::new();
     for id in 1..=args.nodes {
@@ -83,37 +83,42 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
             Err(error) => {
                 stop(nodes).await;
                 if stored == 0 {
-                    let ours = stored_nodes(&args.data_dir)?.into_iter();
-                    for node in ours.filter(|node| !is_open(node)) {
+                    let created_dirs = stored_nodes(&args.data_dir)?.into_iter();
+                    for node in created_dirs.filter(|node| !is_log_locked(node)) {
                         std::fs::remove_dir_all(&node)?; // this run has created the directory, so it has no data
                     }
                 }
-                return Err(not_started(error, &args));
+                return Err(startup_failure(error, &args));
             }
         }
     }
-    let clients = connect(&nodes).await?;
-    let formed = form_groups(&args, &clients, &bar).await?;
-    let port = first_group_port(&args, &formed, &clients).await;
+    let channels = connect(&nodes).await?;
+    let node_statuses = bootstrap_all_groups(&args, &channels, &bar).await?;
+    let port = first_group_port(&args, &node_statuses, &channels).await;
     if stored == 0 {
         bar.set_message("founding the directory");
-        found_directory(&nodes).await?;
+        create_directory(&nodes).await?;
     }
     bar.finish_and_clear();
     // The handlers are installed before the summary mentions Ctrl-C, and stay installed, so that no signal is lost during output.
     let mut signals = StopSignals::new()?;
-    let shown_at = SystemTime::now();
-    print_summary(&args, &formed, port, began.elapsed())?;
-    let (events, mut seen) = mpsc::channel(1024);
+    let summary_time = SystemTime::now();
+    print_summary(&args, &node_statuses, port, started_at.elapsed())?;
+    let (events, mut event_receiver) = mpsc::channel(1024);
     let mut watchers = JoinSet::new();
-    for (node, channel) in nodes.iter().zip(clients) {
-        watchers.spawn(watch(node.about().node, channel, shown_at, events.clone()));
+    for (node, channel) in nodes.iter().zip(channels) {
+        watchers.spawn(watch(
+            node.about().node,
+            channel,
+            summary_time,
+            events.clone(),
+        ));
     }
     let colour = std::io::stdout().is_terminal();
     loop {
         tokio::select! {
             () = signals.recv() => break,
-            Some((node, event)) = seen.recv() => {
+            Some((node, event)) = event_receiver.recv() => {
                 let line = if colour { coloured_line } else { plain_line };
                 print_line(&line(&event, Some(node)))?;
             }
@@ -137,15 +142,15 @@ async fn stop(nodes: Vec<Node>) {
 }
 
 /// Converts a node's startup error into a failure that names the flags of `dev`.
-fn not_started(error: NodeError, args: &DevArgs) -> Failure {
-    let is_port = matches!(error, NodeError::RaftPort(_) | NodeError::Port { .. });
-    let is_log = matches!(error, NodeError::Log(multiraft_logdb::Error::Locked { .. }));
-    let message = if is_port {
+fn startup_failure(error: NodeError, args: &DevArgs) -> Failure {
+    let is_port_taken = matches!(error, NodeError::RaftPort(_) | NodeError::Port { .. });
+    let is_log_in_use = matches!(error, NodeError::Log(multiraft_logdb::Error::Locked { .. }));
+    let message = if is_port_taken {
         let base = args.base_port;
         format!(
             "a port above {base} is taken: choose others with --base-port, as in --base-port 7700"
         )
-    } else if is_log {
+    } else if is_log_in_use {
         format!("{error}; is another `multiraft dev` at work there? --data-dir names another place")
     } else {
         return Failure::node("dev", error);
@@ -156,7 +161,7 @@ fn not_started(error: NodeError, args: &DevArgs) -> Failure {
     }
 }
 
-fn progress(groups: u64) -> ProgressBar {
+fn progress_bar(groups: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {msg} {wide_bar} {pos}/{len} groups");
     let bar =
         ProgressBar::new(groups).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -165,7 +170,7 @@ fn progress(groups: u64) -> ProgressBar {
 }
 
 /// Whether a running node holds the lock of the log in this data directory.
-fn is_open(node: &Path) -> bool {
+fn is_log_locked(node: &Path) -> bool {
     let lock = File::open(node.join("log").join("LOCK"));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
@@ -220,9 +225,9 @@ async fn connect(nodes: &[Node]) -> Result<Vec<Channel>, Failure> {
 }
 
 /// Bootstraps every group on every node through the public API, and waits for the leaders. Returns the status of each node.
-async fn form_groups(
+async fn bootstrap_all_groups(
     args: &DevArgs,
-    clients: &[Channel],
+    channels: &[Channel],
     bar: &ProgressBar,
 ) -> Result<Vec<StatusResponse>, Failure> {
     bar.set_message("forming groups");
@@ -234,11 +239,11 @@ async fn form_groups(
             role: Role::Member.into(),
         })
         .collect();
-    let present = statuses(clients).await?;
-    check_ports_unchanged(args, &present, &members)?;
-    let wanted = missing_groups(args.groups, &present, &members);
+    let existing = statuses(channels).await?;
+    check_ports_unchanged(args, &existing, &members)?;
+    let missing_per_node = missing_groups(args.groups, &existing, &members);
     let mut calls = JoinSet::new();
-    for (channel, groups) in clients.iter().zip(wanted) {
+    for (channel, groups) in channels.iter().zip(missing_per_node) {
         calls.spawn(bootstrap(channel.clone(), groups, members.clone()));
     }
     while let Some(done) = calls.join_next().await {
@@ -246,7 +251,7 @@ async fn form_groups(
     }
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
-        let nodes = statuses(clients).await?;
+        let nodes = statuses(channels).await?;
         let (ready, all) = count_with_leader(&nodes, args.groups);
         bar.set_position(u64::from(ready));
         if ready == all || Instant::now() > deadline {
@@ -257,7 +262,7 @@ async fn form_groups(
 }
 
 /// Creates the cluster's directory, and enrols all nodes. Their existing groups become pinned, so the planner never moves them.
-async fn found_directory(nodes: &[Node]) -> Result<(), Failure> {
+async fn create_directory(nodes: &[Node]) -> Result<(), Failure> {
     let mut options = Options::default();
     options.endpoints = nodes
         .iter()
@@ -277,7 +282,7 @@ async fn found_directory(nodes: &[Node]) -> Result<(), Failure> {
 async fn first_group_port(
     args: &DevArgs,
     nodes: &[StatusResponse],
-    clients: &[Channel],
+    channels: &[Channel],
 ) -> Option<u32> {
     let group = nodes
         .first()?
@@ -288,10 +293,11 @@ async fn first_group_port(
         return Some(group.port).filter(|port| *port != 0);
     }
     let port = u32::from(args.base_port + GROUP_PORT_OFFSET + 1);
-    let set = admin(&clients[0])
+    let response = admin(&channels[0])
         .set_group_port(SetGroupPortRequest { group_id: 1, port })
         .await;
-    set.inspect_err(|status| tracing::warn!(cause = status.message(), "group 1 gets no port"))
+    response
+        .inspect_err(|status| tracing::warn!(cause = status.message(), "group 1 gets no port"))
         .ok()?;
     Some(port)
 }
@@ -314,15 +320,16 @@ fn check_ports_unchanged(
     desired: &[MemberConfig],
 ) -> Result<(), Failure> {
     let groups = nodes.iter().flat_map(|node| &node.groups);
-    let own = groups.min_by_key(|group| (!is_directory(group.group_id), group.group_id));
-    let known = own.map_or(&[][..], |group| &group.members);
-    let has_moved = |member: &&MemberConfig| {
-        let now = desired.iter().find(|node| node.node_id == member.node_id);
-        now.is_some_and(|now| now.port != member.port)
+    let reference_group =
+        groups.min_by_key(|group| (!is_directory(group.group_id), group.group_id));
+    let stored_members = reference_group.map_or(&[][..], |group| &group.members);
+    let has_other_port = |member: &&MemberConfig| {
+        let desired_member = desired.iter().find(|node| node.node_id == member.node_id);
+        desired_member.is_some_and(|desired_member| desired_member.port != member.port)
     };
-    if let Some(moved) = known.iter().find(has_moved) {
-        let offset = i32::from(RAFT_PORT_OFFSET) + i32::try_from(moved.node_id).unwrap_or(0);
-        let base = moved.port - offset;
+    if let Some(changed) = stored_members.iter().find(has_other_port) {
+        let offset = i32::from(RAFT_PORT_OFFSET) + i32::try_from(changed.node_id).unwrap_or(0);
+        let base = changed.port - offset;
         let what =
             format!("nodes at other ports: give --base-port {base}, or begin anew with --fresh");
         return refuse_data(args, &what);
@@ -342,20 +349,20 @@ fn missing_groups(
     let replicas = nodes.iter().flat_map(|node| &node.groups);
     let changed = replicas.filter(|group| group.members != desired);
     let changed: BTreeSet<u32> = changed.map(|group| group.group_id).collect();
-    let lacks = |node: &StatusResponse| {
-        let present: BTreeSet<u32> = node.groups.iter().map(|group| group.group_id).collect();
-        let lacking = (1..=groups).filter(|id| !present.contains(id) && !changed.contains(id));
-        lacking.collect()
+    let missing_on = |node: &StatusResponse| {
+        let existing: BTreeSet<u32> = node.groups.iter().map(|group| group.group_id).collect();
+        let missing = (1..=groups).filter(|id| !existing.contains(id) && !changed.contains(id));
+        missing.collect()
     };
-    nodes.iter().map(lacks).collect()
+    nodes.iter().map(missing_on).collect()
 }
 
-async fn statuses(clients: &[Channel]) -> Result<Vec<StatusResponse>, Failure> {
+async fn statuses(channels: &[Channel]) -> Result<Vec<StatusResponse>, Failure> {
     let mut nodes = Vec::new();
-    for channel in clients {
+    for channel in channels {
         let mut admin = admin(channel);
         let status = admin.status(StatusRequest::default()).await;
-        let status = status.map_err(|status| refused("status", status))?;
+        let status = status.map_err(|status| call_failure("status", status))?;
         nodes.push(status.into_inner());
     }
     Ok(nodes)
@@ -374,7 +381,7 @@ fn count_with_leader(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
         }
     }
     let count = |number: usize| u32::try_from(number).unwrap_or(groups);
-    let ready = has_leader.values().filter(|is_led| **is_led).count();
+    let ready = has_leader.values().filter(|is_known| **is_known).count();
     (count(ready), count(has_leader.len()))
 }
 
@@ -384,7 +391,7 @@ async fn bootstrap(
     groups: Vec<u32>,
     members: Vec<MemberConfig>,
 ) -> Result<(), Failure> {
-    for groups in groups.chunks(GROUPS_PER_CALL) {
+    for groups in groups.chunks(MAX_GROUPS_PER_CALL) {
         let groups = groups.iter().map(|&group_id| GroupConfig {
             group_id,
             members: members.clone(),
@@ -393,18 +400,18 @@ async fn bootstrap(
             groups: groups.collect(),
         };
         let response = admin(&channel).bootstrap_groups(request).await;
-        let response = response.map_err(|status| refused("bootstrap", status))?;
-        let is_gone = [Code::FailedPrecondition, Code::AlreadyExists].map(i32::from);
-        let mut others = response.into_inner().refused.into_iter();
-        if let Some(other) = others.find(|group| !is_gone.contains(&group.code)) {
-            let status = tonic::Status::new(other.code.into(), other.message);
-            return Err(refused("bootstrap", status));
+        let response = response.map_err(|status| call_failure("bootstrap", status))?;
+        let left_or_deleted_codes = [Code::FailedPrecondition, Code::AlreadyExists].map(i32::from);
+        let mut refusals = response.into_inner().refused.into_iter();
+        if let Some(refusal) = refusals.find(|group| !left_or_deleted_codes.contains(&group.code)) {
+            let status = tonic::Status::new(refusal.code.into(), refusal.message);
+            return Err(call_failure("bootstrap", status));
         }
     }
     Ok(())
 }
 
-fn refused(what: &'static str, status: tonic::Status) -> Failure {
+fn call_failure(what: &'static str, status: tonic::Status) -> Failure {
     Failure::Status {
         what,
         endpoint: "a node of this process".to_owned(),
@@ -417,15 +424,15 @@ fn print_summary(
     args: &DevArgs,
     nodes: &[StatusResponse],
     port: Option<u32>,
-    took: Duration,
+    startup_time: Duration,
 ) -> Result<(), Failure> {
     let (ready, groups) = count_with_leader(nodes, args.groups);
     print_line(&node_table(nodes))?;
-    print_line(&summary_table(nodes, groups.min(LISTED_GROUPS)))?;
-    if let Some(more @ 1..) = groups.checked_sub(LISTED_GROUPS) {
+    print_line(&summary_table(nodes, groups.min(MAX_LISTED_GROUPS)))?;
+    if let Some(more @ 1..) = groups.checked_sub(MAX_LISTED_GROUPS) {
         print_line(&format!("… and {more} more groups"))?;
     }
-    let seconds = took.as_secs_f64();
+    let seconds = startup_time.as_secs_f64();
     print_line(&format!(
         "\n{ready} of {groups} groups have a leader after {seconds:.1} s\n"
     ))?;
@@ -462,15 +469,17 @@ fn print_summary(
 /// Returns the path of this program, relative to the current directory if it lies below that.
 fn program() -> PathBuf {
     let path = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("multiraft"));
-    let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(&here).map(Path::to_owned).unwrap_or(path)
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    path.strip_prefix(&current_dir)
+        .map(Path::to_owned)
+        .unwrap_or(path)
 }
 
-/// Forwards a node's events from `shown_at` on. A watch starts with the current state, which the tables have already shown.
+/// Forwards a node's events from `summary_time` on. A watch starts with the current state, which the tables have already shown.
 async fn watch(
     node: NodeId,
     channel: Channel,
-    shown_at: SystemTime,
+    summary_time: SystemTime,
     events: mpsc::Sender<(NodeId, Event)>,
 ) {
     let mut stream = match NodeClient::new(channel).watch(WatchRequest {}).await {
@@ -484,7 +493,7 @@ async fn watch(
         match stream.message().await {
             Ok(Some(event)) => {
                 let at = event.timestamp.and_then(|at| SystemTime::try_from(at).ok());
-                if at >= Some(shown_at) && events.send((node, event)).await.is_err() {
+                if at >= Some(summary_time) && events.send((node, event)).await.is_err() {
                     return;
                 }
             }

@@ -41,16 +41,16 @@ impl<'a> KeyClient<'a> {
             check_one_group(&options.endpoints)?;
         }
         let mut failover = Failover::new(options);
-        let mut keys = Self {
+        let mut key_client = Self {
             client: failover.connect().await?,
             failover,
             group: group.clone(),
             user,
         };
-        if let Err(failure) = keys.log_in().await {
-            keys.fail_over(failure).await?;
+        if let Err(failure) = key_client.log_in().await {
+            key_client.fail_over(failure).await?;
         }
-        Ok(keys)
+        Ok(key_client)
     }
 
     /// Wraps a message in a request that is addressed to the group.
@@ -65,7 +65,7 @@ impl<'a> KeyClient<'a> {
         range: RangeRequest,
     ) -> Result<RangeResponse, Error> {
         loop {
-            match self.read_here(what, range.clone()).await {
+            match self.read_at_current_endpoint(what, range.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => self.fail_over(failure).await?,
             }
@@ -80,7 +80,7 @@ impl<'a> KeyClient<'a> {
         call: impl AsyncFn(&mut KvClient<Channel>, Request<M>) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
         loop {
-            self.find_serving(what).await?;
+            self.find_serving_endpoint(what).await?;
             self.check_same_group()?;
             let (mut kv, request) = (self.client.kv(), self.request(message.clone()));
             match self.client.answer(what, call(&mut kv, request)).await {
@@ -112,9 +112,12 @@ impl<'a> KeyClient<'a> {
     /// Fails over to the first endpoint that serves a linearizable read, or else to the last endpoint.
     ///
     /// A write that times out cannot be retried safely, so a read first detects the nodes that hang or lack a quorum.
-    pub async fn find_serving(&mut self, what: &'static str) -> Result<(), Error> {
+    pub async fn find_serving_endpoint(&mut self, what: &'static str) -> Result<(), Error> {
         while self.failover.has_more() {
-            match self.read_here(what, revision_request()).await {
+            match self
+                .read_at_current_endpoint(what, revision_request())
+                .await
+            {
                 Err(failure) if failure.is_node_specific() => self.fail_over(failure).await?,
                 // Other errors are ignored: a user may have permission for the write, but not for this read.
                 Ok(_) | Err(_) => break,
@@ -123,7 +126,7 @@ impl<'a> KeyClient<'a> {
         Ok(())
     }
 
-    async fn read_here(
+    async fn read_at_current_endpoint(
         &self,
         what: &'static str,
         range: RangeRequest,
@@ -181,17 +184,17 @@ fn was_not_accepted(failure: &Error) -> bool {
 
 /// Fails if the endpoints are known to select different groups.
 fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
-    let mut known = endpoints.iter().filter_map(|endpoint| {
+    let mut endpoint_groups = endpoints.iter().filter_map(|endpoint| {
         if !may_name_group(endpoint) {
             return Some((endpoint, None));
         }
-        let group = group_below(&host(endpoint)?, GROUP_DOMAIN)?;
+        let group = group_in_domain(&host(endpoint)?, GROUP_DOMAIN)?;
         Some((endpoint, Some(group)))
     });
-    let Some((first, group)) = known.next() else {
+    let Some((first, group)) = endpoint_groups.next() else {
         return Ok(());
     };
-    match known.find(|(_, other)| *other != group) {
+    match endpoint_groups.find(|(_, other)| *other != group) {
         Some((other, _)) => Err(Error::Usage {
             message: format!(
                 "the endpoints {first} and {other} select different groups: use one group's host names, or give --group"
@@ -217,12 +220,12 @@ fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
         return None;
     };
     let host = host(endpoint)?;
-    let group = group_below(&host, host.split_once('.')?.1)?;
+    let group = group_in_domain(&host, host.split_once('.')?.1)?;
     status_message::reports_missing_group(status, &group).then_some(group)
 }
 
 /// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.
-fn group_below(host: &str, domain: &str) -> Option<GroupRef> {
+fn group_in_domain(host: &str, domain: &str) -> Option<GroupRef> {
     let routes = Routes {
         default: GroupId(DEFAULT_GROUP),
         domains: vec![domain.to_owned()],

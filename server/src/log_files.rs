@@ -10,9 +10,9 @@ use crate::drop_in::node_dir;
 
 /// Returns the log directory inside a node's data directory, or `dir` itself if it is not a data directory.
 pub(crate) fn log_dir(dir: &Path) -> PathBuf {
-    let inner = node_dir(dir).join("log");
-    if inner.is_dir() && !dir.join("IDENTITY").exists() {
-        return inner;
+    let nested_log_dir = node_dir(dir).join("log");
+    if nested_log_dir.is_dir() && !dir.join("IDENTITY").exists() {
+        return nested_log_dir;
     }
     dir.to_owned()
 }
@@ -25,7 +25,7 @@ pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
     })?)
 }
 
-pub(crate) fn place(problem: &Problem) -> String {
+pub(crate) fn problem_text(problem: &Problem) -> String {
     let Problem {
         segment,
         offset,

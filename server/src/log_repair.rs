@@ -14,7 +14,7 @@ use prost_types::Timestamp;
 use serde::Serialize;
 
 use crate::cli::{Failure, Quarantine, RepairArgs, print_message};
-use crate::log_files::{log_dir, place, print_json};
+use crate::log_files::{log_dir, print_json, problem_text};
 
 const WHAT: &str = "log repair";
 
@@ -46,32 +46,32 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
     if args.log.json {
         print_json(&outcome)
     } else {
-        print_message(&text(dir, &outcome))
+        print_message(&report_text(dir, &outcome))
     }
 }
 
 fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
-    let copies = copies_beside(dir)?;
+    let copies = new_copies_dir(dir)?;
     let strangers = RefCell::new(Vec::new());
-    let describe = |group: GroupId, last: Option<&[u8]>| {
-        let description = Description::lost(last);
+    let quarantined_description = |group: GroupId, last_description: Option<&[u8]>| {
+        let description = Description::lost(last_description);
         if description.membership.members.is_empty() {
             strangers.borrow_mut().push(group.0);
         }
         description.encode()
     };
-    let named = groups.iter().map(|&group| GroupId(group)).collect();
-    let plan = repair(dir, &copies, &named, &describe);
+    let group_ids = groups.iter().map(|&group| GroupId(group)).collect();
+    let plan = repair(dir, &copies, &group_ids, &quarantined_description);
     let plan = plan.map_err(|error| Failure::node(WHAT, error))?;
-    let is_done = !plan.problems.is_empty();
+    let was_repaired = !plan.problems.is_empty();
     Ok(Outcome {
         plan,
-        copies: is_done.then_some(copies),
+        copies: was_repaired.then_some(copies),
         strangers: strangers.into_inner(),
     })
 }
 
-fn copies_beside(dir: &Path) -> Result<PathBuf, Failure> {
+fn new_copies_dir(dir: &Path) -> Result<PathBuf, Failure> {
     let log = dir
         .canonicalize()
         .map_err(|source| Failure::file(dir, source))?;
@@ -80,7 +80,7 @@ fn copies_beside(dir: &Path) -> Result<PathBuf, Failure> {
     Ok(log.parent().unwrap_or(&log).join(name))
 }
 
-fn text(dir: &Path, outcome: &Outcome) -> String {
+fn report_text(dir: &Path, outcome: &Outcome) -> String {
     let Outcome {
         plan,
         copies,
@@ -89,7 +89,7 @@ fn text(dir: &Path, outcome: &Outcome) -> String {
     if plan.problems.is_empty() {
         return "nothing to repair: the log has no damage that would stop a start".to_owned();
     }
-    let mut lines: Vec<String> = plan.problems.iter().map(place).collect();
+    let mut lines: Vec<String> = plan.problems.iter().map(problem_text).collect();
     lines.push(match plan.hurt.as_slice() {
         [] => "no group has lost anything".to_owned(),
         affected => format!("may have lost something: {}", groups(affected)),
@@ -119,12 +119,12 @@ fn text(dir: &Path, outcome: &Outcome) -> String {
                 .to_owned(),
         );
     }
-    let named = match plan.hurt.as_slice() {
+    let group_ids = match plan.hurt.as_slice() {
         [] => "none".to_owned(),
-        affected => list(affected, ","),
+        affected => join_ids(affected, ","),
     };
     lines.push(format!(
-        "nothing was changed; to start without what may be lost:\n  multiraft log repair {} --quarantine {named}",
+        "nothing was changed; to start without what may be lost:\n  multiraft log repair {} --quarantine {group_ids}",
         dir.display()
     ));
     lines.join("\n")
@@ -134,11 +134,11 @@ fn groups(ids: &[u32]) -> String {
     match ids {
         [] => "no group".to_owned(),
         [id] => format!("group {id}"),
-        ids => format!("{} groups: {}", ids.len(), list(ids, ", ")),
+        ids => format!("{} groups: {}", ids.len(), join_ids(ids, ", ")),
     }
 }
 
-fn list(ids: &[u32], between: &str) -> String {
+fn join_ids(ids: &[u32], separator: &str) -> String {
     let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
-    ids.join(between)
+    ids.join(separator)
 }

@@ -13,13 +13,13 @@ use crate::cli::table::fitted;
 use crate::cli::{
     Failure, LogArgs, LogCommand, LogDirArgs, LogDumpArgs, escape, print_line, print_message,
 };
-use crate::log_files::{log_dir, place, print_json};
+use crate::log_files::{log_dir, print_json, problem_text};
 use crate::log_repair;
 
 /// The number of bytes of entries that `log dump` reads at a time.
-const DUMP_BYTES: usize = 1 << 20;
+const DUMP_READ_BYTES: usize = 1 << 20;
 /// Upper bound for the payload bytes in a line of text. The JSON output has the whole payload.
-const SHOWN_BYTES: usize = 64;
+const MAX_PRINTED_BYTES: usize = 64;
 
 /// Runs a subcommand of `multiraft log`.
 pub fn run(args: LogArgs) -> Result<(), Failure> {
@@ -40,7 +40,7 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
             if json {
                 print_json(&report)?;
             } else {
-                print_message(&verdict(&report))?;
+                print_message(&verify_report_text(&report))?;
             }
             match report.problems.len() {
                 0 => Ok(()),
@@ -65,8 +65,9 @@ struct DumpedEntry {
 fn dump(args: &LogDumpArgs) -> Result<(), Failure> {
     let failed = |error| Failure::node("log dump", error);
     let log = StoppedLog::open(&log_dir(&args.log.dir)).map_err(failed)?;
-    let wanted = |stored: &&StoredGroup| args.group.is_none_or(|group| group == stored.group.0);
-    let groups: Vec<&StoredGroup> = log.groups().iter().filter(wanted).collect();
+    let is_selected =
+        |stored: &&StoredGroup| args.group.is_none_or(|group| group == stored.group.0);
+    let groups: Vec<&StoredGroup> = log.groups().iter().filter(is_selected).collect();
     if let (Some(group), []) = (args.group, groups.as_slice()) {
         let message =
             format!("group {group} is not in this log; `multiraft log inspect` lists them");
@@ -81,7 +82,7 @@ fn dump(args: &LogDumpArgs) -> Result<(), Failure> {
             continue; // the group has no entries
         };
         while next <= to {
-            let blocks = log.read(stored.group, next, to, DUMP_BYTES);
+            let blocks = log.read(stored.group, next, to, DUMP_READ_BYTES);
             let blocks = blocks.map_err(|error| Failure::node("log dump", error))?;
             for entry in blocks.iter().flat_map(Block::entries) {
                 print_entry(stored.group, &entry, args.log.json)?;
@@ -109,35 +110,35 @@ fn print_entry(group: GroupId, entry: &Entry, json: bool) -> Result<(), Failure>
             payload_hex: format!("{payload:x}"),
         });
     }
-    let shown = escape(&payload[..payload.len().min(SHOWN_BYTES)]);
-    let more = if payload.len() > SHOWN_BYTES {
+    let payload_text = escape(&payload[..payload.len().min(MAX_PRINTED_BYTES)]);
+    let ellipsis = if payload.len() > MAX_PRINTED_BYTES {
         "…"
     } else {
         ""
     };
     print_line(&format!(
-        "group {group} index {} term {} {kind} {} bytes: {shown}{more}",
+        "group {group} index {} term {} {kind} {} bytes: {payload_text}{ellipsis}",
         entry.index,
         entry.term,
         payload.len()
     ))
 }
 
-fn verdict(report: &VerifyReport) -> String {
+fn verify_report_text(report: &VerifyReport) -> String {
     let mut lines = vec![format!(
         "checked {} bytes: {} batches, {} entry blocks in {} segments; no batch is in {} more bytes",
         report.bytes, report.batches, report.blocks, report.segments, report.unused_bytes
     )];
     for problem in &report.problems {
-        lines.push(format!("damaged: {}", place(problem)));
+        lines.push(format!("damaged: {}", problem_text(problem)));
     }
     for problem in &report.given_up {
-        lines.push(format!("given up by a repair: {}", place(problem)));
+        lines.push(format!("given up by a repair: {}", problem_text(problem)));
     }
     if let Some(torn) = &report.torn_tail {
         lines.push(format!(
             "torn tail, which the next start cuts off: {}",
-            place(torn)
+            problem_text(torn)
         ));
     }
     if report.problems.is_empty() {
@@ -158,14 +159,20 @@ fn tables(report: &Report) -> String {
         "GROUPS",
         "PINNED MOST BY",
     ]);
-    for s in &report.segments {
-        let batches = s.batches as u64;
-        let numbers = [s.file_bytes, s.used_bytes, s.live_bytes, batches].map(|n| n.to_string());
-        let pin = s.pinned_by.map_or_else(String::new, |pin| {
+    for segment in &report.segments {
+        let batches = segment.batches as u64;
+        let numbers = [
+            segment.file_bytes,
+            segment.used_bytes,
+            segment.live_bytes,
+            batches,
+        ]
+        .map(|number| number.to_string());
+        let pin = segment.pinned_by.map_or_else(String::new, |pin| {
             format!("group {}: {}", pin.group, HumanBytes(pin.bytes))
         });
-        let row = std::iter::once(s.id.to_string()).chain(numbers);
-        segments.add_row(row.chain([s.groups.to_string(), pin]));
+        let row = std::iter::once(segment.id.to_string()).chain(numbers);
+        segments.add_row(row.chain([segment.groups.to_string(), pin]));
     }
     let mut groups = Table::new();
     groups.load_style(UTF8_HORIZONTAL_ONLY);
@@ -180,29 +187,29 @@ fn tables(report: &Report) -> String {
         "OLDEST SEGMENT",
         "ENTRIES BY TERM",
     ]);
-    for g in &report.groups {
-        let runs: Vec<String> = g
+    for group in &report.groups {
+        let term_ranges: Vec<String> = group
             .terms
             .iter()
-            .map(|(a, b, t)| format!("{a}–{b}: {t}"))
+            .map(|(first, last, term)| format!("{first}–{last}: {term}"))
             .collect();
         let numbers = [
-            u64::from(g.group),
-            g.first,
-            g.last,
-            g.term,
-            u64::from(g.vote),
-            g.commit,
-            g.live_bytes,
+            u64::from(group.group),
+            group.first,
+            group.last,
+            group.term,
+            u64::from(group.vote),
+            group.commit,
+            group.live_bytes,
         ];
-        let oldest = g
+        let oldest = group
             .oldest_segment
             .map_or_else(String::new, |id| id.to_string());
         groups.add_row(
             numbers
-                .map(|n| n.to_string())
+                .map(|number| number.to_string())
                 .into_iter()
-                .chain([oldest, runs.join(", ")]),
+                .chain([oldest, term_ranges.join(", ")]),
         );
     }
     let segments = fitted(segments, &["BATCHES", "USED"]);

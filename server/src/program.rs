@@ -46,14 +46,14 @@ fn report(failure: Failure) -> ExitCode {
 /// All groups share the memory and the log, and a dead thread would leave peers and clients waiting without a response. The
 /// exception is a panic while an entry is applied, which stops only the replica of that group.
 fn abort_on_panic() {
-    let show = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         match LogQueue::of_process() {
             Some(queue) => {
                 let text = describe(panic);
                 queue.defer(move || drop(writeln!(io::stderr(), "{text}")));
             }
-            None => show(panic),
+            None => default_hook(panic),
         }
         if !is_contained() {
             flush_log();

@@ -15,31 +15,31 @@ use crate::drop_in::node_dir;
 use crate::stop::StopSignals;
 
 /// Runs a node until the process receives SIGINT or SIGTERM. SIGHUP reloads the settings.
-pub async fn run(given: &Given) -> Result<(), Failure> {
-    let (mut signals, mut hang_up) = (StopSignals::new()?, signal(SignalKind::hangup())?);
-    let mut settings = given.load()?;
+pub async fn run(flags: &Given) -> Result<(), Failure> {
+    let (mut signals, mut sighup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
+    let mut settings = flags.load()?;
     settings.config.data_dir = node_dir(&settings.config.data_dir);
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     raise_file_limit();
-    let is_blank = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
+    let is_new_node = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
     // A new node with `--wait-for-cluster` may wait for ever. A signal can cancel that start, as the node leads no group yet.
-    let is_waiting = settings.tuning.waits_for_cluster && is_blank;
+    let is_waiting = settings.tuning.waits_for_cluster && is_new_node;
     let started = tokio::select! {
         started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
         () = signals.recv(), if is_waiting => return Ok(()),
     };
     let node = started.map_err(|error| Failure::node("serve", error))?;
     notify(NotifyState::Ready);
-    let joins = !settings.tuning.join.is_empty() || settings.tuning.join_any.is_some();
-    let next = if is_blank && !joins {
-        greeting::FOUND
+    let joins_cluster = !settings.tuning.join.is_empty() || settings.tuning.join_any.is_some();
+    let suggestion = if is_new_node && !joins_cluster {
+        greeting::CREATE_CLUSTER
     } else {
         greeting::INSPECT
     };
-    greeting::log(node.about(), next);
+    greeting::log(node.about(), suggestion);
     let reloading = async {
-        while hang_up.recv().await.is_some() {
-            match reload(given, &settings, &node, &logging) {
+        while sighup.recv().await.is_some() {
+            match reload(flags, &settings, &node, &logging) {
                 Ok(()) => tracing::info!(target: "audit", "the settings are reloaded"),
                 Err(error) => tracing::error!(%error, "the settings stay as they were"),
             }
@@ -48,7 +48,7 @@ pub async fn run(given: &Given) -> Result<(), Failure> {
     let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
-        probes = restart::wait_until_due(&node, &log_dir) => return Err(restart::run(probes).into()),
+        probes = restart::wait_for_failure_and_repair(&node, &log_dir) => return Err(restart::run(probes).into()),
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
     stop(node).await
@@ -69,8 +69,13 @@ pub(crate) async fn stop(node: Node) -> Result<(), Failure> {
         .map_err(|error| Failure::node("serve", error))
 }
 
-fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Result<(), Failure> {
-    let new = given.load()?;
+fn reload(
+    flags: &Given,
+    at_startup: &Settings,
+    node: &Node,
+    logging: &Logging,
+) -> Result<(), Failure> {
+    let new = flags.load()?;
     node.reload(&new.config)
         .map_err(|error| Failure::node("reload", error))?;
     logging.set_level(&new.logging)?;
@@ -80,7 +85,7 @@ fn reload(given: &Given, first: &Settings, node: &Node, logging: &Logging) -> Re
             "the file has no effect on the setting: a flag or the environment gives it"
         );
     }
-    for setting in first.needing_restart(&new) {
+    for setting in at_startup.needing_restart(&new) {
         tracing::warn!(
             setting,
             "the setting has changed, and counts from the next start on"

@@ -70,21 +70,26 @@ impl Request {
         if matches!(group.state(), State::Deleted | State::Purged) {
             return Err(refused(format!("{} is deleted", group_title(&group))));
         }
-        let current = group.policy.unwrap_or_default().credential_generation;
-        let is_next = self.is_rotating || matches!(signer, Some(Signer::Own(_)));
-        let generation = current.saturating_add(is_next.into());
+        let current_generation = group.policy.unwrap_or_default().credential_generation;
+        let starts_new_generation = self.is_rotating || matches!(signer, Some(Signer::Own(_)));
+        let generation = current_generation.saturating_add(starts_new_generation.into());
         if let Some(signer) = signer {
             if let Signer::Cluster(authority) = &signer {
                 authority.check_cluster(cluster_id)?;
             }
-            let issued = self.sign(signer, &directory, &group, generation).await?;
-            let own_key = issued.own.as_ref().map(OwnAuthority::public_key);
-            let staged = stage(&group, issued)?;
+            let signed = self.sign(signer, &directory, &group, generation).await?;
+            let own_key = signed.own.as_ref().map(OwnAuthority::public_key);
+            let staged = stage(&group, signed)?;
             if let Some(public_key) = own_key {
                 if self.revokes_older {
                     // A group's record holds a limited number of CAs. Revoking the older generations first frees their slots.
-                    self.raise_generations(&directory, &group, current, current)
-                        .await?;
+                    self.raise_generations(
+                        &directory,
+                        &group,
+                        current_generation,
+                        current_generation,
+                    )
+                    .await?;
                 }
                 let authority = TenantAuthority {
                     generation,
@@ -124,9 +129,11 @@ impl Request {
             Signer::Cluster(authority) => {
                 let days = self.days.unwrap_or(DEFAULT_DAYS);
                 let sign = |generation| authority.sign(name, tenant, generation, days);
-                let probe = sign(group.policy.unwrap_or_default().credential_generation)?;
+                let test_certificate =
+                    sign(group.policy.unwrap_or_default().credential_generation)?;
                 let endpoint = directory.client().endpoint();
-                self.check_trusted(&probe, endpoint, &authority.dir).await?;
+                self.check_trusted(&test_certificate, endpoint, &authority.dir)
+                    .await?;
                 // The tenant gets the same CA with which this client has verified the nodes.
                 let ca = self.options.cacert.clone();
                 let ca = ca.unwrap_or_else(|| authority.certificate_file());
@@ -150,19 +157,23 @@ impl Request {
             (self.on_warnings)(&[text.to_owned()]);
             return Ok(());
         }
-        let temp = std::env::temp_dir();
-        let scratch = |text| private_file(&temp, text).map_err(|error| Failure::file(&temp, error));
-        let (certificate, key) = (scratch(&client.certificate)?, scratch(&client.key)?);
+        let temp_dir = std::env::temp_dir();
+        let write_temp_file =
+            |text| private_file(&temp_dir, text).map_err(|error| Failure::file(&temp_dir, error));
+        let (certificate, key) = (
+            write_temp_file(&client.certificate)?,
+            write_temp_file(&client.key)?,
+        );
         let mut options = self.options.clone();
         options.identity = Some((certificate.to_path_buf(), key.to_path_buf()));
         options.token = None;
-        let tried = async {
+        let test_read = async {
             let tenant = Client::connect(endpoint, &options).await?;
             let mut range = tenant.request(revision_request());
             range.get_mut().serializable = true;
             tenant.answer(WHAT, tenant.kv().range(range)).await
         };
-        match tried.await {
+        match test_read.await {
             // Any response from the node, even an error, proves that the TLS handshake has succeeded.
             Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => {
                 Ok(())

@@ -14,23 +14,25 @@ pub(crate) const SECRETS_FILE: &str = "secrets.yaml";
 
 /// Calls [`ignore_secret`] if the file's name shows that it holds a private key.
 pub(crate) fn ignore_if_secret(file: &Path) {
-    if usual_rule(file).is_some() {
+    if standard_rule(file).is_some() {
         ignore_secret(file);
     }
 }
 
 /// Adds a rule for the file to the `.gitignore` in its directory. A failure only prints a warning.
 pub(crate) fn ignore_secret(file: &Path) {
-    let rule = usual_rule(file).map_or_else(|| exact_rule(file), str::to_owned);
-    let rules = file.with_file_name(".gitignore");
-    if let Err(error) = add_rule(&rules, &rule) {
-        let (rules, file) = (rules.display(), file.display());
-        print_note(&format!("warning: {rules}: {error}; do not commit {file}"));
+    let rule = standard_rule(file).map_or_else(|| exact_rule(file), str::to_owned);
+    let gitignore = file.with_file_name(".gitignore");
+    if let Err(error) = add_rule(&gitignore, &rule) {
+        let (gitignore, file) = (gitignore.display(), file.display());
+        print_note(&format!(
+            "warning: {gitignore}: {error}; do not commit {file}"
+        ));
     }
 }
 
-fn usual_rule(file: &Path) -> Option<&'static str> {
-    if file.extension().is_some_and(|end| end == "key") {
+fn standard_rule(file: &Path) -> Option<&'static str> {
+    if file.extension().is_some_and(|extension| extension == "key") {
         Some("*.key")
     } else {
         file.ends_with(SECRETS_FILE).then_some(SECRETS_FILE)
@@ -39,35 +41,39 @@ fn usual_rule(file: &Path) -> Option<&'static str> {
 
 fn exact_rule(file: &Path) -> String {
     let mut rule = "/".to_owned();
-    for letter in file
+    for character in file
         .file_name()
         .unwrap_or_default()
         .to_string_lossy()
         .chars()
     {
-        match letter {
-            '\\' | '*' | '?' | '[' | ' ' => rule.extend(['\\', letter]),
+        match character {
+            '\\' | '*' | '?' | '[' | ' ' => rule.extend(['\\', character]),
             '\n' | '\r' | char::REPLACEMENT_CHARACTER => rule.push('?'),
-            _ => rule.push(letter),
+            _ => rule.push(character),
         }
     }
     rule
 }
 
-fn add_rule(rules: &Path, rule: &str) -> io::Result<()> {
-    let present = match fs::read(rules) {
+fn add_rule(gitignore: &Path, rule: &str) -> io::Result<()> {
+    let existing_rules = match fs::read(gitignore) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
-    let present = String::from_utf8_lossy(&present);
-    if present.lines().any(|line| line == rule) {
+    let existing_rules = String::from_utf8_lossy(&existing_rules);
+    if existing_rules.lines().any(|line| line == rule) {
         return Ok(());
     }
-    let is_at_line_start = present.is_empty() || present.ends_with('\n');
-    let start = if is_at_line_start { "" } else { "\n" };
+    let is_at_line_start = existing_rules.is_empty() || existing_rules.ends_with('\n');
+    let separator = if is_at_line_start { "" } else { "\n" };
     let mut options = OpenOptions::new();
-    let mut file = options.append(true).create(true).mode(0o600).open(rules)?;
-    file.write_all(format!("{start}{rule}\n").as_bytes())
+    let mut file = options
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(gitignore)?;
+    file.write_all(format!("{separator}{rule}\n").as_bytes())
 }
 
 #[cfg(test)]

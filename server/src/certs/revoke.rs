@@ -17,18 +17,18 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
         (CLIENT_CA, Authority::open(dir, CLIENT_CA)?),
         (PEER_CA, Authority::open(dir, PEER_CA)?),
     ];
-    let about = |file: &Path, error| refused(format!("{}: {error}", file.display()));
-    let found = certificates
+    let file_failure = |file: &Path, error| refused(format!("{}: {error}", file.display()));
+    let issuers_and_serials = certificates
         .iter()
-        .map(|file| identify(dir, file).map_err(|error| about(file, error)));
-    let found = found.collect::<Result<Vec<_>, _>>()?;
+        .map(|file| issuer_and_serial(dir, file).map_err(|error| file_failure(file, error)));
+    let issuers_and_serials = issuers_and_serials.collect::<Result<Vec<_>, _>>()?;
     for (name, authority) in authorities {
-        let serials = found
+        let serials = issuers_and_serials
             .iter()
             .filter(|(issuer, _)| *issuer == name)
             .map(|(_, serial)| serial.clone());
         let file = path(dir, name, "crl");
-        extend(dir, name, &authority, serials).map_err(|error| about(&file, error))?;
+        add_to_crl(dir, name, &authority, serials).map_err(|error| file_failure(&file, error))?;
     }
     print_message(
         "Copy both lists to every node. A node that was started with them reads them again by itself:",
@@ -40,18 +40,21 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
     ))
 }
 
-fn read(file: &Path) -> Result<Pem, Box<dyn Error>> {
+fn read_first_pem(file: &Path) -> Result<Pem, Box<dyn Error>> {
     Ok(parse_x509_pem(&std::fs::read(file)?)
         .map_err(|_| "this is no file of PEM")?
         .1)
 }
 
 /// Returns the file stem of the CA that signed a certificate, and the certificate's serial number.
-fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box<dyn Error>> {
-    let pem = read(file)?;
+fn issuer_and_serial(
+    dir: &Path,
+    file: &Path,
+) -> Result<(&'static str, SerialNumber), Box<dyn Error>> {
+    let pem = read_first_pem(file)?;
     let certificate = pem.parse_x509().map_err(|_| "this is no certificate")?;
     for name in [CLIENT_CA, PEER_CA] {
-        let authority = read(&path(dir, name, "pem"))?;
+        let authority = read_first_pem(&path(dir, name, "pem"))?;
         if certificate
             .verify_signature(Some(authority.parse_x509()?.public_key()))
             .is_ok()
@@ -63,9 +66,9 @@ fn identify(dir: &Path, file: &Path) -> Result<(&'static str, SerialNumber), Box
 }
 
 /// A parsed PEM block, and its original text.
-type Block = (Pem, String);
+type PemBlock = (Pem, String);
 
-fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
+fn read_pem_blocks(file: &Path) -> Result<Vec<PemBlock>, Box<dyn Error>> {
     let text = std::fs::read_to_string(file)?;
     let (mut rest, mut blocks) = (text.as_str(), Vec::new());
     while !rest.trim().is_empty() {
@@ -80,20 +83,24 @@ fn read_all(file: &Path) -> Result<Vec<Block>, Box<dyn Error>> {
 /// Returns the newest CRL of each CA in `NAME.pem`.
 ///
 /// That file holds several CAs during a rotation. The first one is the CA that signs in this directory.
-fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
+fn lists(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
     let file = path(dir, name, "crl");
     let exists = file.try_exists()?;
-    let all = if exists { read_all(&file)? } else { Vec::new() };
+    let crl_blocks = if exists {
+        read_pem_blocks(&file)?
+    } else {
+        Vec::new()
+    };
     let mut newest = Vec::new();
-    for (authority, _) in read_all(&path(dir, name, "pem"))? {
-        let (authority, mut own) = (authority.parse_x509()?, Vec::new());
-        for block in &all {
+    for (authority, _) in read_pem_blocks(&path(dir, name, "pem"))? {
+        let (authority, mut signed_by_authority) = (authority.parse_x509()?, Vec::new());
+        for block in &crl_blocks {
             let (_, list) = parse_x509_crl(&block.0.contents)?;
             if list.verify_signature(authority.public_key()).is_ok() {
-                own.push((list.crl_number().cloned(), block));
+                signed_by_authority.push((list.crl_number().cloned(), block));
             }
         }
-        let highest = own.into_iter().max_by(|a, b| a.0.cmp(&b.0));
+        let highest = signed_by_authority.into_iter().max_by(|a, b| a.0.cmp(&b.0));
         newest.push(highest.map(|(_, block)| block.clone()));
     }
     if exists && newest.first().is_none_or(Option::is_none) {
@@ -104,14 +111,14 @@ fn lists(dir: &Path, name: &str) -> Result<Vec<Option<Block>>, Box<dyn Error>> {
 }
 
 /// Adds serial numbers to a CA's CRL, and replaces the file atomically. The CRLs of the other trusted CAs stay in the file.
-fn extend(
+fn add_to_crl(
     dir: &Path,
     name: &str,
     authority: &Authority,
     serials: impl Iterator<Item = SerialNumber>,
 ) -> Result<(), Box<dyn Error>> {
     let now = SystemTime::now();
-    let entry = |serial_number, revocation_time| RevokedCertParams {
+    let revocation = |serial_number, revocation_time| RevokedCertParams {
         serial_number,
         revocation_time,
         reason_code: None,
@@ -120,7 +127,7 @@ fn extend(
     let (mut revoked, mut lists) = (Vec::new(), lists(dir, name)?.into_iter());
     if let Some((pem, _)) = lists.next().flatten() {
         for old in parse_x509_crl(&pem.contents)?.1.iter_revoked_certificates() {
-            revoked.push(entry(
+            revoked.push(revocation(
                 SerialNumber::from_slice(old.raw_serial()),
                 old.revocation_date.to_datetime(),
             ));
@@ -128,7 +135,7 @@ fn extend(
     }
     for serial in serials {
         if revoked.iter().all(|old| old.serial_number != serial) {
-            revoked.push(entry(serial, now.into()));
+            revoked.push(revocation(serial, now.into()));
         }
     }
     let list = CertificateRevocationListParams {
@@ -139,13 +146,13 @@ fn extend(
         revoked_certs: revoked,
         key_identifier_method: KeyIdMethod::Sha256,
     };
-    let mut new = tempfile::NamedTempFile::new_in(dir)?;
-    new.write_all(list.signed_by(&authority.issuer)?.pem()?.as_bytes())?;
-    for (_, other) in lists.flatten() {
-        new.write_all(other.as_bytes())?;
+    let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
+    temp_file.write_all(list.signed_by(&authority.issuer)?.pem()?.as_bytes())?;
+    for (_, other_crl) in lists.flatten() {
+        temp_file.write_all(other_crl.as_bytes())?;
     }
-    new.as_file().sync_all()?;
-    new.persist(path(dir, name, "crl"))?;
+    temp_file.as_file().sync_all()?;
+    temp_file.persist(path(dir, name, "crl"))?;
     Ok(std::fs::File::open(dir)?.sync_all()?)
 }
 
@@ -180,8 +187,8 @@ mod tests {
             std::fs::write(new.join(file), both.concat())
         };
         let counts = || -> Result<Vec<usize>, Box<dyn Error>> {
-            let lists = read_all(&new.join("ca.crl"))?.into_iter();
-            let count = |(pem, _): Block| {
+            let lists = read_pem_blocks(&new.join("ca.crl"))?.into_iter();
+            let count = |(pem, _): PemBlock| {
                 Ok(parse_x509_crl(&pem.contents)?
                     .1
                     .iter_revoked_certificates()

@@ -72,13 +72,15 @@ impl OwnAuthority {
 
 /// Encodes a key as `EC PRIVATE KEY` (SEC 1). Most releases of Kamaji cannot sign with a key in PKCS #8.
 fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
-    let outer = PrivateKeyInfoRef::try_from(key.serialized_der())?;
-    let mut inner = EcPrivateKey::try_from(outer.private_key.as_bytes())?;
+    let pkcs8_key = PrivateKeyInfoRef::try_from(key.serialized_der())?;
+    let mut sec1_key = EcPrivateKey::try_from(pkcs8_key.private_key.as_bytes())?;
     // PKCS #8 stores the curve outside the key structure, and SEC 1 needs it inside.
-    inner.parameters = Some(EcParameters::NamedCurve(outer.algorithm.parameters_oid()?));
-    let block = Pem::new("EC PRIVATE KEY", inner.to_der()?);
-    let lines = EncodeConfig::new().set_line_ending(LineEnding::LF);
-    Ok(pem::encode_config(&block, lines))
+    sec1_key.parameters = Some(EcParameters::NamedCurve(
+        pkcs8_key.algorithm.parameters_oid()?,
+    ));
+    let block = Pem::new("EC PRIVATE KEY", sec1_key.to_der()?);
+    let line_format = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    Ok(pem::encode_config(&block, line_format))
 }
 
 /// The cluster's CA for client certificates.
@@ -92,7 +94,7 @@ impl ClusterAuthority {
     /// signatures.
     pub fn open(dir: &Path) -> Result<Self, Failure> {
         let authority = Authority::open(dir, CLIENT_CA)?;
-        let [key, certificate] = ["key", "pem"].map(|end| path(dir, CLIENT_CA, end));
+        let [key, certificate] = ["key", "pem"].map(|extension| path(dir, CLIENT_CA, extension));
         if public_key_in(&certificate).as_deref() != Some(authority.issuer.key().public_key_raw()) {
             return Err(refused(format!(
                 "{} is not the key of the first certificate in {}",

@@ -21,7 +21,7 @@ const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's
 const REFUSED_CERTIFICATE: &str = "the node has refused the client's certificate: check that --cert is given, is signed by a CA \
     that the node trusts, and is neither expired nor revoked";
 /// This advice mentions certificates, because a node's TLS alert is lost if the connection closes while the client is writing.
-const CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the certificate in \
+const CONNECTION_CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the certificate in \
     --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
 const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may have taken effect: read before you repeat it. A node \
     with TLS closes it without --cacert, or if it refuses the certificate in --cert. Also check that --endpoint is the address \
@@ -87,7 +87,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
         // These codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
-        Code::Unknown | Code::Cancelled => CLOSED,
+        Code::Unknown | Code::Cancelled => CONNECTION_CLOSED,
         _ if status_message::reports_invalid_frame(status) => WRONG_PROTOCOL,
         _ if concerns_directory => return None,
         Code::Unavailable => NO_QUORUM,
@@ -166,7 +166,7 @@ mod tests {
             assert_eq!(for_status("put", &status), Some(REFUSED_CERTIFICATE));
         }
         for status in [Status::cancelled(""), Status::unknown("transport error")] {
-            assert_eq!(for_status("get", &status), Some(CLOSED));
+            assert_eq!(for_status("get", &status), Some(CONNECTION_CLOSED));
             assert_eq!(for_status("put", &status), Some(CLOSED_DURING_WRITE));
         }
     }

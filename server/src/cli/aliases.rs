@@ -212,7 +212,13 @@ impl Alias {
             Self::Watch(args) => watch::watch(args).await,
             Self::Status { groups, connection } => {
                 let groups: Vec<GroupRef> = groups.into_iter().map(GroupRef::from).collect();
-                status_commands::show_as(&connection, &groups, old_fields, old_tables).await
+                status_commands::show_adjusted(
+                    &connection,
+                    &groups,
+                    clear_later_fields,
+                    first_release_tables,
+                )
+                .await
             }
             Self::Put(mut args) => {
                 default_to_group_1(&mut args.keys);
@@ -266,22 +272,23 @@ async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Fai
 /// A host name or a certificate that can select a group takes precedence, because group 1 would then be the wrong group.
 fn default_to_group_1(keys: &mut KeyArgs) {
     let ConnectionArgs { endpoint, cert, .. } = &keys.connection;
-    let may_select = cert.is_some() || endpoint.iter().any(|endpoint| may_name_group(endpoint));
-    if keys.group.is_unspecified() && !may_select {
+    let may_select_group =
+        cert.is_some() || endpoint.iter().any(|endpoint| may_name_group(endpoint));
+    if keys.group.is_unspecified() && !may_select_group {
         keys.group = DEFAULT_GROUP.into();
     }
 }
 
 async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
     let (group_id, connection) = (group.id, group.connection);
-    let started = |endpoint: &str| {
+    let on_started = |endpoint: &str| {
         let text = format!("group {group_id} runs at {endpoint}");
         print_response("bootstrap", connection.json, &BootstrapResponse {}, &text)
     };
     bootstrap_each(
         &GroupConfig { group_id, members },
         &connection.options(),
-        started,
+        on_started,
     )
     .await
 }
@@ -327,10 +334,10 @@ async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
         follow: false,
         connection,
     };
-    backup_commands::import(args, BumpArgs::default(), announce_import).await
+    backup_commands::import(args, BumpArgs::default(), print_old_import_result).await
 }
 
-fn announce_import(
+fn print_old_import_result(
     args: &ImportArgs,
     text: &str,
     response: &ImportResponse,
@@ -348,7 +355,7 @@ fn announce_import(
 }
 
 /// Clears the fields that later releases added to a healthy node's status.
-fn old_fields(mut status: StatusResponse) -> StatusResponse {
+fn clear_later_fields(mut status: StatusResponse) -> StatusResponse {
     status.peer_protocol.clear();
     status.command_format = 0;
     for group in &mut status.groups {
@@ -369,19 +376,21 @@ fn old_fields(mut status: StatusResponse) -> StatusResponse {
 }
 
 /// Renders the tables of nodes and replicas without the columns of later releases. Their column "size" is the size of the log.
-fn old_tables(nodes: &[StatusResponse]) -> String {
-    let old = |mut table: Table| {
+fn first_release_tables(nodes: &[StatusResponse]) -> String {
+    let render_old_columns = |mut table: Table| {
         let cells = table.header().into_iter().flat_map(Row::cell_iter);
         let titles: Vec<String> = cells.map(Cell::content).collect();
-        for (at, title) in titles.iter().enumerate() {
+        for (column, title) in titles.iter().enumerate() {
             if ["state", "name", "size", "quota"].contains(&title.as_str()) {
-                constrain(&mut table, at, ColumnConstraint::Hidden);
+                constrain(&mut table, column, ColumnConstraint::Hidden);
             }
         }
         table.set_header(titles.iter().map(|title| title.replace("log size", "size")));
         table.to_string()
     };
-    [node_rows(nodes), replica_rows(nodes)].map(old).join("\n")
+    [node_rows(nodes), replica_rows(nodes)]
+        .map(render_old_columns)
+        .join("\n")
 }
 
 /// Prints the value of one key. Unlike `kv get`, it escapes the value and appends a newline even if the output is a pipe.

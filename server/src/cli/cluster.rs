@@ -137,7 +137,7 @@ pub(crate) struct Settings {
 
 impl ClusterSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        let paused = |is_paused| UpdateClusterRequest {
+        let pause_request = |is_paused| UpdateClusterRequest {
             is_paused: Some(is_paused),
             ..UpdateClusterRequest::default()
         };
@@ -186,8 +186,12 @@ impl ClusterSubcommand {
             }
             Self::Version(connection) => version::version(&connection).await,
             Self::Plan(args) => plan::plan(args).await,
-            Self::Pause(connection) => update("cluster pause", paused(true), &connection).await,
-            Self::Resume(connection) => update("cluster resume", paused(false), &connection).await,
+            Self::Pause(connection) => {
+                update("cluster pause", pause_request(true), &connection).await
+            }
+            Self::Resume(connection) => {
+                update("cluster resume", pause_request(false), &connection).await
+            }
             Self::Confirm(connection) => confirm(&connection).await,
             Self::Set {
                 settings,

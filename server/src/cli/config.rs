@@ -11,8 +11,8 @@ use super::{Failure, print_line, print_note};
 /// Prints the settings, and checks the files that they name.
 ///
 /// An unreadable file only causes a warning, because the node may run on another machine or as another user.
-pub(super) fn print(given: &Given) -> Result<(), Failure> {
-    let settings = given.load()?;
+pub(super) fn print(serve_flags: &Given) -> Result<(), Failure> {
+    let settings = serve_flags.load()?;
     let printed = print_line(&settings.to_string());
     for (setting, path) in settings.files() {
         if let Err(error) = check_readable(path) {
@@ -28,8 +28,8 @@ pub(super) fn print(given: &Given) -> Result<(), Failure> {
 /// Checks that this user can read the file. A named pipe is not opened, because that would block until it has a writer.
 fn check_readable(path: &Path) -> io::Result<()> {
     match path.metadata()? {
-        found if found.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
-        found if found.is_file() => File::open(path).map(drop),
+        metadata if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+        metadata if metadata.is_file() => File::open(path).map(drop),
         _ => Ok(()),
     }
 }

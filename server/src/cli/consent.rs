@@ -37,12 +37,13 @@ pub(super) fn warn(risks: &BTreeSet<String>) {
 /// Whether going from `before` to `after` voters or zones reduces fault tolerance.
 ///
 /// A fourth or sixth voter or zone tolerates no additional failure, so losing it is no risk.
-fn is_weaker(before: usize, after: usize) -> bool {
+fn reduces_fault_tolerance(before: usize, after: usize) -> bool {
     after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2))
 }
 
-fn fewer(group: &str, unit: &str, before: usize, after: usize) -> Option<String> {
-    is_weaker(before, after).then(|| format!("group {group} goes from {before} {unit} to {after}"))
+fn reduction_risk(group: &str, unit: &str, before: usize, after: usize) -> Option<String> {
+    reduces_fault_tolerance(before, after)
+        .then(|| format!("group {group} goes from {before} {unit} to {after}"))
 }
 
 fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
@@ -51,7 +52,7 @@ fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
 }
 
 /// Returns the risks of changing a group's voters. `destination` lists their nodes, or is empty if the planner chooses them.
-pub(super) async fn placement(
+pub(super) async fn placement_risks(
     directory: &Directory,
     group: &GroupRef,
     voters: usize,
@@ -59,27 +60,27 @@ pub(super) async fn placement(
 ) -> Result<BTreeSet<String>, Failure> {
     let (record, name) = (directory.group(group).await?.0, group.to_string());
     let zones = |ids| count_zones(directory, ids);
-    let spread = fewer(&name, "zones", zones(&record.nodes), zones(destination));
-    let spread = spread.filter(|_| !destination.is_empty());
-    let count = fewer(&name, "voters", record.voters as usize, voters);
-    Ok(count.or(spread).into_iter().collect())
+    let zone_risk = reduction_risk(&name, "zones", zones(&record.nodes), zones(destination));
+    let zone_risk = zone_risk.filter(|_| !destination.is_empty());
+    let voter_risk = reduction_risk(&name, "voters", record.voters as usize, voters);
+    Ok(voter_risk.or(zone_risk).into_iter().collect())
 }
 
 /// Returns a risk if the groups of `node` would be spread over fewer zones without that node.
-pub(super) async fn lost_zone(
+pub(super) async fn zone_loss_risks(
     directory: &Directory,
     node: u32,
 ) -> Result<BTreeSet<String>, Failure> {
     let peers = directory.peers();
     let is_up = |id| peers.iter().any(|it| it.node_id == id && it.connected);
-    let zones_left = |members: &[u32]| {
+    let remaining_zones = |members: &[u32]| {
         // A node that is down or in maintenance keeps its replicas, and gets no new one.
-        let hosts = directory.nodes().filter(|it| match it.wish() {
+        let eligible_nodes = directory.nodes().filter(|it| match it.wish() {
             Wish::Active => members.contains(&it.node_id) || is_up(it.node_id),
             Wish::Maintenance => members.contains(&it.node_id),
             _ => false,
         });
-        let ids: Vec<_> = hosts
+        let ids: Vec<_> = eligible_nodes
             .map(|it| it.node_id)
             .filter(|&id| id != node)
             .collect();
@@ -88,49 +89,58 @@ pub(super) async fn lost_zone(
     let mut weakened = directory.list(ListGroupsRequest::default()).await?.groups;
     weakened.retain(|group| {
         group.nodes.contains(&node)
-            && is_weaker(
+            && reduces_fault_tolerance(
                 count_zones(directory, &group.nodes),
-                zones_left(&group.nodes),
+                remaining_zones(&group.nodes),
             )
     });
-    let Some(left) = weakened.iter().map(|group| zones_left(&group.nodes)).min() else {
+    let Some(fewest_zones) = weakened
+        .iter()
+        .map(|group| remaining_zones(&group.nodes))
+        .min()
+    else {
         return Ok(BTreeSet::new());
     };
     Ok([format!(
-        "without node {node}, the number of zones falls to {left} for {}: first add a node in its zone, or bring one back",
+        "without node {node}, the number of zones falls to {fewest_zones} for {}: first add a node in its zone, or bring one back",
         groups(weakened.len())
     )]
     .into())
 }
 
 /// Returns a risk if the group tolerates fewer failures once `node` is not a voter.
-pub(super) fn lost_vote(group: &GroupStatus, node: u32) -> Option<String> {
+pub(super) fn voter_loss_risk(group: &GroupStatus, node: u32) -> Option<String> {
     let name = group_label(group.group_id, &group.name);
     let voters = (group.members.iter()).filter(|it| it.role() != Role::Observer);
-    let staying = voters.clone().filter(|it| it.node_id != node).count();
-    fewer(&name, "voters", voters.count(), staying).filter(|_| staying > 0)
+    let remaining = voters.clone().filter(|it| it.node_id != node).count();
+    reduction_risk(&name, "voters", voters.count(), remaining).filter(|_| remaining > 0)
 }
 
-/// Fetches the group's members from a replica, and returns the risk of [`lost_vote`]. `node` defaults to that replica's node.
+/// Fetches the group's members from a replica, and returns the risk of [`voter_loss_risk`]. `node` defaults to that replica's node.
 ///
 /// An unknown group yields no risk, because the membership change itself reports that error.
-pub(super) async fn removal(client: &Client, group: u32, node: Option<u32>) -> BTreeSet<String> {
+pub(super) async fn removal_risks(
+    client: &Client,
+    group: u32,
+    node: Option<u32>,
+) -> BTreeSet<String> {
     let status = client.status(&[group.into()]).await.unwrap_or_default();
-    let risk = |group| lost_vote(group, node.unwrap_or(status.node_id));
+    let risk = |group| voter_loss_risk(group, node.unwrap_or(status.node_id));
     status.groups.iter().filter_map(risk).collect()
 }
 
 /// Returns a risk for each group on `nodes` that has no quorum without them. Nodes that are down or retired count as absent.
-pub(super) async fn retirement(
+pub(super) async fn retirement_risks(
     directory: &Directory,
     nodes: &[u32],
 ) -> Result<BTreeSet<String>, Failure> {
-    let mut staying = directory.peers();
-    staying.retain(|peer| peer.connected && !nodes.contains(&peer.node_id));
+    let mut remaining = directory.peers();
+    remaining.retain(|peer| peer.connected && !nodes.contains(&peer.node_id));
     let mut groups = directory.list(ListGroupsRequest::default()).await?.groups;
     groups.retain(|group| {
-        let left = (staying.iter()).filter(|it| group.nodes.contains(&it.node_id));
-        nodes.iter().any(|it| group.nodes.contains(it)) && 2 * left.count() <= group.nodes.len()
+        let remaining_members = (remaining.iter()).filter(|it| group.nodes.contains(&it.node_id));
+        nodes.iter().any(|it| group.nodes.contains(it))
+            && 2 * remaining_members.count() <= group.nodes.len()
     });
     let names = groups.iter().map(|it| group_label(it.group_id, &it.name));
     let risk = |name| format!("group {name} has no quorum on the remaining nodes");

@@ -7,27 +7,32 @@ use clap::{Arg, ArgAction, Command};
 /// Adds etcdctl's spellings to the command and to all its subcommands.
 pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
     // A global `--json` is skipped: clap copies it into subcommands, which would lack the hidden flag that it refers to.
-    if find(&command, "json").is_some_and(|json| !json.is_global_set()) {
-        let flag = choice("write-out", ["simple", "table", "json"]).short('w');
-        command = supply(command, flag, "json", ("json", "true"));
+    if find_argument(&command, "json").is_some_and(|json| !json.is_global_set()) {
+        let flag = hidden_choice("write-out", ["simple", "table", "json"]).short('w');
+        command = add_alias_flag(command, flag, "json", ("json", "true"));
     }
-    if find(&command, "serializable").is_some() {
-        let flag = choice("consistency", ["l", "s"]);
-        command = supply(command, flag, "s", ("serializable", "true"));
+    if find_argument(&command, "serializable").is_some() {
+        let flag = hidden_choice("consistency", ["l", "s"]);
+        command = add_alias_flag(command, flag, "s", ("serializable", "true"));
     }
-    if find(&command, "end").is_some() && find(&command, "prefix").is_some() {
-        let flag = switch("from-key").conflicts_with("prefix");
-        command = supply(command, flag, "true", ("end", "\0")); // in etcd's API, this end means no upper bound
+    if find_argument(&command, "end").is_some() && find_argument(&command, "prefix").is_some() {
+        let flag = hidden_switch("from-key").conflicts_with("prefix");
+        command = add_alias_flag(command, flag, "true", ("end", "\0")); // in etcd's API, this end means no upper bound
     }
-    if command.get_name() == "add" && find(&command, "role").is_some() {
-        command = supply(command, switch("learner"), "true", ("role", "observer"));
+    if command.get_name() == "add" && find_argument(&command, "role").is_some() {
+        command = add_alias_flag(
+            command,
+            hidden_switch("learner"),
+            "true",
+            ("role", "observer"),
+        );
     }
-    if command.get_name() == "get" && find(&command, "key").is_some() {
+    if command.get_name() == "get" && find_argument(&command, "key").is_some() {
         // The flag needs no effect, because the output for one key is already only its value. It is rejected for a range.
-        let mut others = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
-        others.retain(|id| find(&command, id).is_some());
-        let flag = switch("print-value-only").requires("key");
-        command = command.arg(flag.conflicts_with_all(others));
+        let mut incompatible_ids = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
+        incompatible_ids.retain(|id| find_argument(&command, id).is_some());
+        let flag = hidden_switch("print-value-only").requires("key");
+        command = command.arg(flag.conflicts_with_all(incompatible_ids));
     }
     command
         .mut_args(|flag| match flag.get_long() {
@@ -37,38 +42,38 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
         .mut_subcommands(with_etcdctl_spellings)
 }
 
-fn find<'a>(command: &'a Command, id: &str) -> Option<&'a Arg> {
+fn find_argument<'a>(command: &'a Command, id: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| flag.get_id() == id)
 }
 
-fn choice<const N: usize>(name: &'static str, values: [&'static str; N]) -> Arg {
+fn hidden_choice<const N: usize>(name: &'static str, values: [&'static str; N]) -> Arg {
     Arg::new(name).long(name).hide(true).value_parser(values)
 }
 
-/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`supply`] compares the value as it was typed.
-fn switch(name: &'static str) -> Arg {
+/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`add_alias_flag`] compares the value as it was typed.
+fn hidden_switch(name: &'static str) -> Arg {
     let flag = Arg::new(name).long(name).hide(true);
     flag.action(ArgAction::SetTrue)
         .num_args(0..=1)
         .require_equals(true)
 }
 
-/// Adds `flag` to the command. If the user gives it the value `typed`, the argument with the id `own` defaults to `value`.
-fn supply(
+/// Adds `flag` to the command. If the user gives it the value `trigger_value`, the argument with the id `target_id` defaults to `value`.
+fn add_alias_flag(
     command: Command,
     flag: Arg,
-    typed: &'static str,
-    (own, value): (&'static str, &'static str),
+    trigger_value: &'static str,
+    (target_id, value): (&'static str, &'static str),
 ) -> Command {
     let id = flag.get_id().clone();
     let command = command.mut_args(|argument| {
-        if argument.get_id() == own {
-            argument.default_value_if(id.clone(), typed, value)
+        if argument.get_id() == target_id {
+            argument.default_value_if(id.clone(), trigger_value, value)
         } else {
             argument
         }
     });
-    command.arg(flag.conflicts_with(own))
+    command.arg(flag.conflicts_with(target_id))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use tokio::fs::File;
 use super::Failure;
 
 /// Returns the directory that contains the file.
-fn directory(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     let parent = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty());
@@ -27,7 +27,7 @@ pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
     let partial = tempfile::Builder::new()
         .prefix(&prefix)
         .suffix(".partial")
-        .tempfile_in(directory(path))?;
+        .tempfile_in(parent_directory(path))?;
     let (file, name) = partial.into_parts();
     Ok((File::from_std(file), name))
 }
@@ -44,13 +44,13 @@ async fn sync_directory(path: &Path) -> io::Result<()> {
 /// The final path of an export, and whether an existing file there may be replaced.
 pub(super) struct Destination<'a> {
     pub path: &'a Path,
-    pub may_exist: bool,
+    pub may_overwrite: bool,
 }
 
 impl Destination<'_> {
     /// Fails if the file exists and may not be replaced. The existing file may be the only good backup.
-    pub fn check_absent(&self) -> Result<(), Failure> {
-        if self.may_exist || !self.path.exists() {
+    pub fn check_may_write(&self) -> Result<(), Failure> {
+        if self.may_overwrite || !self.path.exists() {
             return Ok(());
         }
         Err(Failure::Refused {
@@ -64,13 +64,13 @@ impl Destination<'_> {
 
     /// Renames the complete and synced temporary file to the final path, and syncs the directory.
     pub async fn finish(&self, partial: TempPath) -> Result<(), Failure> {
-        self.check_absent()?; // the file may have been created during the export
-        let at_target = |source| Failure::file(self.path, source);
+        self.check_may_write()?; // the file may have been created during the export
+        let to_failure = |source| Failure::file(self.path, source);
         partial
             .persist(self.path)
-            .map_err(|error| at_target(error.error))?;
-        sync_directory(directory(self.path))
+            .map_err(|error| to_failure(error.error))?;
+        sync_directory(parent_directory(self.path))
             .await
-            .map_err(at_target)
+            .map_err(to_failure)
     }
 }

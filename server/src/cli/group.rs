@@ -19,7 +19,7 @@ pub(super) mod source_args;
 use clap::Subcommand;
 
 pub(crate) use self::backup_commands::BumpArgs;
-use self::backup_commands::announce;
+use self::backup_commands::print_import_result;
 pub(crate) use self::create::CreateFlags;
 use self::credentials::CredentialsArgs;
 use self::delete::UndeleteArgs;
@@ -63,7 +63,7 @@ pub(crate) enum GroupSubcommand {
         #[command(flatten)]
         args: RenameArgs,
         #[command(flatten)]
-        fence: ForceArgs,
+        force_flag: ForceArgs,
     },
     /// Delete a group and all its data on all its nodes.
     Delete {
@@ -124,7 +124,7 @@ impl GroupSubcommand {
             Self::Status(args) => status_commands::groups(args).await,
             Self::Set(args) => set::set(args).await,
             Self::Credentials(args) => credentials::credentials(args).await,
-            Self::Rename { args, fence } => set::rename(args, fence).await,
+            Self::Rename { args, force_flag } => set::rename(args, force_flag).await,
             Self::Delete { args, flags } => delete::delete(args, flags).await,
             Self::Undelete(args) => delete::undelete(args).await,
             Self::Export(args) => backup_commands::export(args).await,
@@ -132,7 +132,9 @@ impl GroupSubcommand {
                 let replaced = Box::pin(replace::replace(args, bump, flags)).await;
                 replaced.map_err(Failure::loud)
             }
-            Self::Import { args, bump, .. } => backup_commands::import(args, bump, announce).await,
+            Self::Import { args, bump, .. } => {
+                backup_commands::import(args, bump, print_import_result).await
+            }
             Self::Restore(args) => Box::pin(group_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

@@ -6,7 +6,7 @@ use clap::Args;
 use multiraft_server_client::cluster::Progress;
 
 use super::output::print_note;
-use super::record_text::{move_text, under_way};
+use super::record_text::{move_progress_text, move_text};
 
 /// The minimum time between two lines of progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
@@ -21,19 +21,25 @@ pub(crate) struct WaitArgs {
 
 /// Returns a callback that writes the progress to standard error when it changes.
 pub(super) fn show_progress(subject: String) -> impl FnMut(&Progress) {
-    let mut last: Option<(String, Instant)> = None;
+    let mut last_printed: Option<(String, Instant)> = None;
     move |progress| {
         let moves = match &*progress.moves {
-            [step] => format!("{}, {}", move_text(step.r#move), under_way(step)),
+            [replica_move] => format!(
+                "{}, {}",
+                move_text(replica_move.r#move),
+                move_progress_text(replica_move)
+            ),
             moves => format!("moving: {}", moves.len()),
         };
         let line = format!("{subject}: replicas to move: {}; {moves}", progress.left);
-        if last
+        if last_printed
             .as_ref()
-            .is_none_or(|(shown, at)| *shown != line && at.elapsed() > PROGRESS_PERIOD)
+            .is_none_or(|(printed_line, printed_at)| {
+                *printed_line != line && printed_at.elapsed() > PROGRESS_PERIOD
+            })
         {
             print_note(&line);
-            last = Some((line, Instant::now()));
+            last_printed = Some((line, Instant::now()));
         }
     }
 }

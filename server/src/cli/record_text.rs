@@ -35,7 +35,7 @@ pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> Strin
     groups.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-pub(super) fn runs_on(group: &GroupRecord) -> String {
+pub(super) fn placement_text(group: &GroupRecord) -> String {
     format!(
         "{} runs on {}",
         group_title(group),
@@ -87,25 +87,33 @@ pub(super) fn mode_text(node: &NodeRecord) -> String {
 }
 
 /// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`.
-pub(super) fn move_text(step: Option<Move>) -> String {
-    let step = step.unwrap_or_default();
-    let nodes = match (step.from, step.to) {
+pub(super) fn move_text(replica_move: Option<Move>) -> String {
+    let replica_move = replica_move.unwrap_or_default();
+    let nodes = match (replica_move.from, replica_move.to) {
         (0, 0) => "a further voter".to_owned(),
         (0, to) => format!("onto {to}"),
         (from, 0) => format!("off {from}"),
         (from, to) => format!("{from} to {to}"),
     };
-    let undone = if step.is_undone { ", being undone" } else { "" };
+    let undone = if replica_move.is_undone {
+        ", being undone"
+    } else {
+        ""
+    };
     format!(
         "{nodes} ({}{undone})",
-        step.reason().as_str_name().to_ascii_lowercase()
+        replica_move.reason().as_str_name().to_ascii_lowercase()
     )
 }
 
-pub(super) fn under_way(step: &MoveState) -> String {
-    match &*step.waits_for {
-        "" => format!("{} %", step.percent),
-        cause => format!("{} %, waiting: {}", step.percent, escape(cause.as_bytes())),
+pub(super) fn move_progress_text(replica_move: &MoveState) -> String {
+    match &*replica_move.waits_for {
+        "" => format!("{} %", replica_move.percent),
+        cause => format!(
+            "{} %, waiting: {}",
+            replica_move.percent,
+            escape(cause.as_bytes())
+        ),
     }
 }
 
@@ -122,10 +130,10 @@ pub(super) fn time_text(millis: u64) -> String {
     if millis == 0 {
         return "0s".to_owned();
     }
-    let mut rest = millis;
+    let mut remaining_millis = millis;
     let parts = [("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)].map(|(unit, size)| {
-        let count = rest / size;
-        rest %= size;
+        let count = remaining_millis / size;
+        remaining_millis %= size;
         (count > 0).then(|| format!("{count}{unit}"))
     });
     parts.into_iter().flatten().collect()

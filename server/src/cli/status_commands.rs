@@ -14,13 +14,13 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
         return show(&args.connection, &[], node_table).await;
     }
     let options = args.connection.options();
-    let ask = async |id: &u32| {
+    let fetch_status = async |id: &u32| {
         Client::connect_to("status", Some(*id), &options)
             .await?
             .status(&[])
             .await
     };
-    show_each(&args.connection, ids, ask, node_table).await
+    show_each(&args.connection, ids, fetch_status, node_table).await
 }
 
 /// Shows all replicas that the directory (the cluster's metadata group) can locate, or else the replicas on the endpoints.
@@ -38,58 +38,58 @@ pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
 pub(super) async fn show(
     args: &ConnectionArgs,
     groups: &[GroupRef],
-    table: fn(&[StatusResponse]) -> String,
+    render_table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
-    show_as(args, groups, |status| status, table).await
+    show_adjusted(args, groups, |status| status, render_table).await
 }
 
-/// Works like [`show`], and passes each response through `select` before printing it.
-pub(super) async fn show_as(
+/// Works like [`show`], and passes each response through `adjust_status` before printing it.
+pub(super) async fn show_adjusted(
     args: &ConnectionArgs,
     groups: &[GroupRef],
-    select: fn(StatusResponse) -> StatusResponse,
-    table: fn(&[StatusResponse]) -> String,
+    adjust_status: fn(StatusResponse) -> StatusResponse,
+    render_table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
-    let ask = async |endpoint: &String| {
+    let fetch_status = async |endpoint: &String| {
         let client = Client::connect(endpoint, &args.options()).await?;
-        client.status(groups).await.map(select)
+        client.status(groups).await.map(adjust_status)
     };
-    show_each(args, &args.endpoint, ask, table).await
+    show_each(args, &args.endpoint, fetch_status, render_table).await
 }
 
 async fn show_each<N>(
     args: &ConnectionArgs,
     nodes: &[N],
-    ask: impl AsyncFn(&N) -> Result<StatusResponse, Error>,
-    table: fn(&[StatusResponse]) -> String,
+    fetch_status: impl AsyncFn(&N) -> Result<StatusResponse, Error>,
+    render_table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
     let mut responses = Vec::new();
-    let mut failed: Option<Failure> = None;
+    let mut last_failure: Option<Failure> = None;
     for node in nodes {
-        match ask(node).await {
+        match fetch_status(node).await {
             Ok(response) => responses.push(response),
             Err(failure) => {
-                if let Some(earlier) = failed.replace(failure.into()) {
+                if let Some(earlier) = last_failure.replace(failure.into()) {
                     earlier.report();
                 }
             }
         }
     }
-    print(args, &responses, table)?;
-    failed.map_or(Ok(()), Err)
+    print(args, &responses, render_table)?;
+    last_failure.map_or(Ok(()), Err)
 }
 
 fn print(
     args: &ConnectionArgs,
     responses: &[StatusResponse],
-    table: fn(&[StatusResponse]) -> String,
+    render_table: fn(&[StatusResponse]) -> String,
 ) -> Result<(), Failure> {
     if args.json {
         for response in responses {
             print_line(&json_line("status", response)?)?;
         }
     } else if !responses.is_empty() {
-        print_message(&table(responses))?;
+        print_message(&render_table(responses))?;
     }
     Ok(())
 }

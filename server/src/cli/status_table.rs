@@ -31,7 +31,7 @@ pub(super) fn node_rows(nodes: &[StatusResponse]) -> Table {
         "peers up", "log", "free",
     ]);
     for node in nodes {
-        let led = node
+        let led_groups = node
             .groups
             .iter()
             .filter(|group| group.role() == Role::Leader)
@@ -46,7 +46,7 @@ pub(super) fn node_rows(nodes: &[StatusResponse]) -> Table {
             escape(node.raft_address.as_bytes()),
             escape(node.data_dir.as_bytes()),
             node.groups.len().to_string(),
-            led.to_string(),
+            led_groups.to_string(),
             format!("{connected} of {}", node.peers.len()),
             node.log.as_ref().map_or_else(String::new, log_space),
             node.log.as_ref().map_or_else(String::new, free_space),
@@ -68,7 +68,7 @@ fn state_text(condition: NodeCondition) -> &'static str {
 pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupStatus> {
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
-        let known = newest.entry(group.group_id).or_insert(group);
+        let newest_so_far = newest.entry(group.group_id).or_insert(group);
         let rank = |group: &GroupStatus| {
             (
                 group.term,
@@ -77,8 +77,8 @@ pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupS
                 group.size_bytes,
             )
         };
-        if rank(group) > rank(known) {
-            *known = group;
+        if rank(group) > rank(newest_so_far) {
+            *newest_so_far = group;
         }
     }
     newest
@@ -249,7 +249,7 @@ fn free_space(log: &LogStatus) -> String {
 fn behind_text(group: &GroupStatus) -> String {
     let failure = (!group.failure.is_empty()).then(|| escape(group.failure.as_bytes()));
     let unapplied = group.commit_index.saturating_sub(group.applied_index);
-    let own = (unapplied > 0).then(|| format!("{unapplied} to apply"));
+    let apply_lag = (unapplied > 0).then(|| format!("{unapplied} to apply"));
     let followers = group.followers.iter().filter_map(|follower| {
         let node = follower.node_id;
         match follower.state() {
@@ -258,8 +258,12 @@ fn behind_text(group: &GroupStatus) -> String {
             State::Unknown | State::Probe | State::Replicate => None,
         }
     });
-    let all: Vec<String> = failure.into_iter().chain(own).chain(followers).collect();
-    all.join(", ")
+    let parts: Vec<String> = failure
+        .into_iter()
+        .chain(apply_lag)
+        .chain(followers)
+        .collect();
+    parts.join(", ")
 }
 
 fn log_text(group: &GroupStatus) -> String {

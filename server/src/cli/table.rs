@@ -21,25 +21,29 @@ pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
     let Some(width) = table.width().filter(|width| *width > 0) else {
         return table.force_no_tty().to_string();
     };
-    let mut shown = columns(&table);
-    let all = shown.len();
+    let mut visible = columns(&table);
+    let column_count = visible.len();
     for title in optional {
-        if spare_width(&shown, width).is_none()
-            && let Some(at) = shown.iter().position(|column| column.title == *title)
+        if spare_width(&visible, width).is_none()
+            && let Some(position) = visible.iter().position(|column| column.title == *title)
         {
-            constrain(&mut table, shown.remove(at).index, ColumnConstraint::Hidden);
+            constrain(
+                &mut table,
+                visible.remove(position).index,
+                ColumnConstraint::Hidden,
+            );
         }
     }
-    if let Some(mut spare) = spare_width(&shown, width) {
-        shown.sort_by_key(|column| column.full_width - column.min_width);
-        for column in &shown {
+    if let Some(mut spare) = spare_width(&visible, width) {
+        visible.sort_by_key(|column| column.full_width - column.min_width);
+        for column in &visible {
             let extra = spare.min(column.full_width - column.min_width);
             spare -= extra;
             let fixed = Width::Fixed(column.min_width + extra + PADDING);
             constrain(&mut table, column.index, ColumnConstraint::Absolute(fixed));
         }
     }
-    match all - shown.len() {
+    match column_count - visible.len() {
         0 => table.to_string(),
         hidden => format!(
             "{table}\nHidden columns: {hidden}. A wider terminal or `| less -S` shows them."
@@ -81,8 +85,10 @@ fn columns(table: &Table) -> Vec<Column> {
 
 /// Returns the part of `width` that remains after the columns' minimum widths and borders, or `None` if they do not fit.
 fn spare_width(columns: &[Column], width: u16) -> Option<u16> {
-    columns.iter().try_fold(width - 1, |left, column| {
-        left.checked_sub(column.min_width)?.checked_sub(PADDING + 1)
+    columns.iter().try_fold(width - 1, |remaining, column| {
+        remaining
+            .checked_sub(column.min_width)?
+            .checked_sub(PADDING + 1)
     })
 }
 

@@ -102,9 +102,9 @@ impl Tree {
                 let _logging = start_logging(&args.logging, LevelFilter::OFF)?;
                 dev::run(*args).await
             }
-            Self::Serve(given) => serve::run(&given).await,
+            Self::Serve(serve_flags) => serve::run(&serve_flags).await,
             Self::Etcd(args) => args.run().await,
-            Self::Config(ConfigCommand::Print(given)) => config::print(&given),
+            Self::Config(ConfigCommand::Print(serve_flags)) => config::print(&serve_flags),
             Self::Kv(subcommand) => subcommand.run().await,
             Self::Group(subcommand) => subcommand.run().await,
             Self::Node(subcommand) => subcommand.run().await,
@@ -133,12 +133,12 @@ pub(crate) fn with_aliases() -> clap::Command {
 /// Runs a command line that [`with_aliases`] has accepted.
 pub(crate) async fn run(matches: &ArgMatches) -> Result<(), Failure> {
     if matches.subcommand_name().is_some_and(Alias::has_subcommand) {
-        typed::<Alias>(matches).run().await
+        parse_matches::<Alias>(matches).run().await
     } else {
-        typed::<Tree>(matches).run().await
+        parse_matches::<Tree>(matches).run().await
     }
 }
 
-fn typed<T: FromArgMatches>(matches: &ArgMatches) -> T {
+fn parse_matches<T: FromArgMatches>(matches: &ArgMatches) -> T {
     T::from_arg_matches(matches).unwrap_or_else(|error| error.exit())
 }

@@ -32,12 +32,15 @@ pub(crate) fn wrapped(line: &str, width: usize) -> Vec<String> {
     }
     let text = line.trim_start_matches(' ');
     let indent = &line[..line.len() - text.len()];
-    let lines = filled(units(text), width.saturating_sub(indent.len()));
+    let lines = fill_lines(units(text), width.saturating_sub(indent.len()));
     lines.iter().map(|line| format!("{indent}{line}")).collect()
 }
 
 /// Joins the units with spaces, into as few lines as the width allows.
-pub(super) fn filled<'a>(units: impl IntoIterator<Item = &'a str>, width: usize) -> Vec<String> {
+pub(super) fn fill_lines<'a>(
+    units: impl IntoIterator<Item = &'a str>,
+    width: usize,
+) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for unit in units {
         match lines.last_mut() {

@@ -187,7 +187,7 @@ fn group_subcommand(command: GroupCommand) -> GroupSubcommand {
         GroupCommand::Status(args) => GroupSubcommand::Status(args),
         GroupCommand::Rename(args) => GroupSubcommand::Rename {
             args,
-            fence: ForceArgs::default(),
+            force_flag: ForceArgs::default(),
         },
         GroupCommand::Delete(args) => GroupSubcommand::Delete {
             args,

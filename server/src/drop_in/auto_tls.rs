@@ -50,15 +50,15 @@ impl SelfSigned {
     /// Creates the certificate and its key, unless an earlier start has done so.
     pub(super) fn make(&self) -> Result<(), Failure> {
         let (certificate, key) = (&self.files.certificate.path, &self.files.key.path);
-        let is_written = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
-        if is_written(certificate) && is_written(key) {
+        let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
+        if has_content(certificate) && has_content(key) {
             return Ok(());
         }
         let source_key = self.source.with_extension("key");
-        let has_legacy_files = is_written(&self.source) && is_written(&source_key);
+        let has_legacy_files = has_content(&self.source) && has_content(&source_key);
         if !has_legacy_files {
-            for part in [&self.source, &source_key] {
-                fs::remove_file(part).ok(); // left by an interrupted start; `self_sign` reports a file that remains
+            for leftover in [&self.source, &source_key] {
+                fs::remove_file(leftover).ok(); // left by an interrupted start; `self_sign` reports a file that remains
             }
             certs::self_sign(&self.source, &self.hosts, self.days)?;
         }
@@ -66,7 +66,7 @@ impl SelfSigned {
         multiraft_logdb::create_private_dir(dir)
             .map_err(|error| Failure::node(super::NAME, error))?;
         fs::remove_file(certificate).ok(); // a crash must not leave the old certificate beside the new key
-        let place = |from: &Path, to: &Path| {
+        let install = |from: &Path, to: &Path| {
             if !has_legacy_files {
                 return fs::rename(from, to);
             }
@@ -75,7 +75,7 @@ impl SelfSigned {
             fs::remove_file(to).ok();
             fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
         };
-        let moved = place(&source_key, key).and_then(|()| place(&self.source, certificate));
-        moved.map_err(|error| super::refused(format!("{}: {error}", dir.display())))
+        let installed = install(&source_key, key).and_then(|()| install(&self.source, certificate));
+        installed.map_err(|error| super::refused(format!("{}: {error}", dir.display())))
     }
 }

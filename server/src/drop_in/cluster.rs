@@ -18,7 +18,7 @@ use super::data_dir::Restored;
 use super::flags::Flags;
 use super::translate::{PEER_PORT, Setup};
 use super::url::Url;
-use super::{NAME, in_directory, refused};
+use super::{NAME, or_directory_failure, refused};
 use crate::cli::Failure;
 
 /// How long a joining member waits until a peer lists it in the membership.
@@ -37,7 +37,7 @@ pub(super) struct InitialCluster {
     token: Vec<u8>,
     exists: bool,
     /// The error in `--initial-cluster`, if any. It is reported only at the first start, because later starts ignore the flag.
-    pub fault: Option<String>,
+    pub flag_error: Option<String>,
 }
 
 /// The identity of a new member, and how it gets its group: by founding, joining, importing or restoring.
@@ -51,22 +51,22 @@ impl InitialCluster {
     pub(super) fn of(flags: &Flags, name: &str, listeners: &[Url]) -> Result<Self, String> {
         let mut advertised = Url::all_of(flags, "initial-advertise-peer-urls")?;
         advertised.retain(|url| url.port != 0);
-        let (mut named, mut fault) = match named_members(flags) {
-            Ok(named) => (named, None),
-            Err(fault) => (BTreeMap::new(), Some(fault)),
+        let (mut urls_by_name, mut flag_error) = match named_members(flags) {
+            Ok(urls_by_name) => (urls_by_name, None),
+            Err(flag_error) => (BTreeMap::new(), Some(flag_error)),
         };
-        if !named.is_empty() && !named.contains_key(name) {
-            fault = Some(format!(
+        if !urls_by_name.is_empty() && !urls_by_name.contains_key(name) {
+            flag_error = Some(format!(
                 "couldn't find local name {name:?} in the initial cluster configuration: check --name and --initial-cluster"
             ));
         }
-        let choices = [
-            named.remove(name).unwrap_or_default(),
+        let candidates = [
+            urls_by_name.remove(name).unwrap_or_default(),
             advertised.clone(),
             listeners.to_vec(),
         ];
         let is_usable = |urls: &Vec<Url>| !urls.is_empty() && urls.iter().all(|url| url.port != 0);
-        let own = choices
+        let own = candidates
             .into_iter()
             .find(is_usable)
             .unwrap_or_else(|| vec![Url::local(PEER_PORT)]);
@@ -84,9 +84,9 @@ impl InitialCluster {
                 .unwrap_or("etcd-cluster")
                 .into(),
             exists: exists.unwrap_or(false),
-            fault,
+            flag_error,
         };
-        cluster.set_members(own, named.into_values().collect());
+        cluster.set_members(own, urls_by_name.into_values().collect());
         Ok(cluster)
     }
 
@@ -106,11 +106,11 @@ impl InitialCluster {
 
     /// Returns the peer URL that this member announces to its peers.
     pub(super) fn announced(&self) -> &Url {
-        let moved = self
+        let updated_url = self
             .advertised
             .first()
             .filter(|_| !self.advertised.contains(&self.own[0]));
-        moved.unwrap_or(&self.own[0])
+        updated_url.unwrap_or(&self.own[0])
     }
 
     pub(super) fn aliases(&self) -> Vec<Vec<PeerAddress>> {
@@ -121,15 +121,15 @@ impl InitialCluster {
     }
 
     async fn is_own(&self, address: &PeerAddress) -> bool {
-        let found =
+        let comparisons =
             futures_util::future::join_all(self.own.iter().map(|url| url.resolves_to(address)));
-        found.await.contains(&true)
+        comparisons.await.contains(&true)
     }
 
     /// Rejects flags that contradict each other. A later start skips this check, because its data directory has the membership.
     async fn check(&self) -> Result<(), Failure> {
-        if let Some(fault) = &self.fault {
-            return Err(refused(fault.clone()));
+        if let Some(flag_error) = &self.flag_error {
+            return Err(refused(flag_error.clone()));
         }
         let (own, advertised) = (&self.own[0], self.announced());
         if !self.is_own(&advertised.address()).await {
@@ -143,7 +143,7 @@ impl InitialCluster {
     /// Returns the id of the new cluster: a hash of the token and the initial members' addresses, which each member can compute.
     fn id(&self) -> u64 {
         let mut hash = Sha256::new_with_prefix(&self.token);
-        self.founders()
+        self.initial_members()
             .for_each(|(_, url)| hash.update(format!("\0{}", url.address())));
         let first = hash.finalize()[..8]
             .try_into()
@@ -151,7 +151,7 @@ impl InitialCluster {
         u64::from_be_bytes(first).max(1)
     }
 
-    fn founders(&self) -> impl Iterator<Item = (NodeId, &Url)> {
+    fn initial_members(&self) -> impl Iterator<Item = (NodeId, &Url)> {
         (1..)
             .filter_map(NodeId::new)
             .zip(self.members.iter().map(|urls| &urls[0]))
@@ -159,31 +159,37 @@ impl InitialCluster {
 }
 
 fn named_members(flags: &Flags) -> Result<BTreeMap<String, Vec<Url>>, String> {
-    let mut named = BTreeMap::<String, Vec<Url>>::new();
+    let mut urls_by_name = BTreeMap::<String, Vec<Url>>::new();
     for item in flags.list("initial-cluster") {
-        let wrong = |error: &str| format!("--initial-cluster {item}: {error}");
+        let item_error = |error: &str| format!("--initial-cluster {item}: {error}");
         let (member, url) = item
             .split_once('=')
-            .ok_or_else(|| wrong("write NAME=URL"))?;
-        let url: Url = url.parse().map_err(|error: String| wrong(&error))?;
-        if named
+            .ok_or_else(|| item_error("write NAME=URL"))?;
+        let url: Url = url.parse().map_err(|error: String| item_error(&error))?;
+        if urls_by_name
             .iter()
             .any(|(other, urls)| other != member.trim() && urls.contains(&url))
         {
             return Err(format!("--initial-cluster has {url} for two members"));
         }
-        named.entry(member.trim().to_owned()).or_default().push(url);
+        urls_by_name
+            .entry(member.trim().to_owned())
+            .or_default()
+            .push(url);
     }
-    Ok(named)
+    Ok(urls_by_name)
 }
 
-/// Decides how a member without a group starts. `begun` is the cluster id that an interrupted first start has stored.
-pub(super) async fn start_plan(setup: &Setup, begun: Option<u64>) -> Result<StartPlan, Failure> {
-    if let Some(restored) = in_directory(setup, setup.directory.restored())? {
+/// Decides how a member without a group starts. `stored_cluster_id` is the cluster id that an interrupted first start has stored.
+pub(super) async fn start_plan(
+    setup: &Setup,
+    stored_cluster_id: Option<u64>,
+) -> Result<StartPlan, Failure> {
+    if let Some(restored) = or_directory_failure(setup, setup.directory.restored())? {
         if restored.members.is_some() || !setup.cluster.exists || setup.forces_new_cluster {
-            return restoring(setup, restored, begun).await;
+            return restore_plan(setup, restored, stored_cluster_id).await;
         }
-        in_directory(setup, setup.directory.keep_restored())?; // a joining member gets its data from the cluster instead
+        or_directory_failure(setup, setup.directory.move_restored_files())?; // a joining member gets its data from the cluster instead
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
@@ -194,9 +200,10 @@ pub(super) async fn start_plan(setup: &Setup, begun: Option<u64>) -> Result<Star
         ));
     }
     if cluster.exists {
-        return joining(setup, JOIN_TIMEOUT).await;
+        return join_plan(setup, JOIN_TIMEOUT).await;
     }
-    let (identity, members) = founding(setup, cluster, begun).await?;
+    let (identity, members) =
+        initial_identity_and_members(setup, cluster, stored_cluster_id).await?;
     let entry = match setup.import.clone() {
         Some(file) => Entry::Import(members, file),
         None => Entry::Found(members),
@@ -208,10 +215,10 @@ pub(super) async fn start_plan(setup: &Setup, begun: Option<u64>) -> Result<Star
 ///
 /// The cluster id includes a digest of the restored state. Otherwise: 1. two members are restored from different snapshots;
 /// 2. their logs match; 3. they serve different data for ever.
-async fn restoring(
+async fn restore_plan(
     setup: &Setup,
     Restored { database, members }: Restored,
-    begun: Option<u64>,
+    stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
     if setup.import.is_some() {
         return Err(refused(
@@ -229,12 +236,13 @@ async fn restoring(
         cluster.members = vec![cluster.own.clone()];
     }
     let digest = tokio::task::spawn_blocking(move || restored_digest(&database)).await;
-    cluster.token.extend(in_directory(
+    cluster.token.extend(or_directory_failure(
         setup,
         digest.unwrap_or_else(|error| Err(error.into())),
     )?);
-    let (identity, members) = founding(setup, &cluster, begun).await?;
-    let database = in_directory(setup, setup.directory.keep_restored())?;
+    let (identity, members) =
+        initial_identity_and_members(setup, &cluster, stored_cluster_id).await?;
+    let database = or_directory_failure(setup, setup.directory.move_restored_files())?;
     tracing::info!(database = %database.display(), "importing the restored database");
     Ok(StartPlan {
         identity,
@@ -242,18 +250,18 @@ async fn restoring(
     })
 }
 
-async fn founding(
+async fn initial_identity_and_members(
     setup: &Setup,
     cluster: &InitialCluster,
-    begun: Option<u64>,
+    stored_cluster_id: Option<u64>,
 ) -> Result<(Identity, Membership), Failure> {
     let own = &cluster.own[0];
     let (node, _) = cluster
-        .founders()
+        .initial_members()
         .find(|(_, url)| *url == own)
         .expect("`set_members` lists this member");
     if cluster
-        .founders()
+        .initial_members()
         .any(|(_, url)| url.has_tls != own.has_tls)
     {
         tracing::warn!("the peers have different schemes: each of them needs a peer certificate");
@@ -261,18 +269,18 @@ async fn founding(
     // A single initial member gets a random cluster id. It may have run before, and the remaining members of that old cluster
     // must not mistake it for their own member.
     let cluster_id = match cluster.members[..] {
-        [_] => begun.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
+        [_] => stored_cluster_id.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
         _ => cluster.id(),
     };
     for (url, response) in ask_peers(setup, cluster).await? {
         match response {
-            Ok((theirs, members)) if theirs != cluster_id => {
+            Ok((peer_cluster_id, members)) if peer_cluster_id != cluster_id => {
                 // The peer's cluster waits for this member only if no member has run at this address yet. Otherwise it is an old
                 // cluster, which the new one may be replacing.
-                let is_awaited = |(id, member): (_, &Member)| {
+                let is_unstarted_at_own_address = |(id, member): (_, &Member)| {
                     member.address == own.address() && !members.incarnations.contains_key(id)
                 };
-                if members.members.iter().any(is_awaited) {
+                if members.members.iter().any(is_unstarted_at_own_address) {
                     return Err(refused(format!(
                         "{url} is in another cluster that waits for this member: to join it, give --initial-cluster-state existing; to \
                         found one together, give all members the same --initial-cluster and --initial-cluster-token, or the same restore"
@@ -295,7 +303,7 @@ async fn founding(
     };
     let members = Membership::new(
         cluster
-            .founders()
+            .initial_members()
             .map(|(id, url)| (id, voter(url)))
             .collect(),
     );
@@ -304,25 +312,27 @@ async fn founding(
 
 /// Returns the new identity of a member that was removed from its cluster, if it was added again at the same peer URL.
 pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<StartPlan> {
-    let asked = joining(setup, Duration::ZERO).await;
-    let start_plan = asked
+    let attempt = join_plan(setup, Duration::ZERO).await;
+    let start_plan = attempt
         .inspect_err(|cause| tracing::debug!(%cause, "the member was not added again"))
         .ok()?;
     let Identity { cluster_id, node } = start_plan.identity;
     (cluster_id == former.cluster_id && node != former.node).then_some(start_plan)
 }
 
-async fn joining(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure> {
-    let (own, began) = (&setup.cluster.own[0], Instant::now());
+async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure> {
+    let (own, started_at) = (&setup.cluster.own[0], Instant::now());
     loop {
-        let (mut known, mut causes) = (Vec::new(), Vec::new());
+        let (mut memberships, mut causes) = (Vec::new(), Vec::new());
         for (url, response) in ask_peers(setup, &setup.cluster).await? {
             match response {
-                Ok(response) => known.push(response),
+                Ok(response) => memberships.push(response),
                 Err(cause) => causes.push(format!("{url}: {cause}")),
             }
         }
-        let newest = known.into_iter().max_by_key(|(_, members)| members.index);
+        let newest = memberships
+            .into_iter()
+            .max_by_key(|(_, members)| members.index);
         let failure = if let Some((cluster_id, members)) = newest {
             match own_id(&setup.cluster, &members).await {
                 Some(node) if members.incarnations.contains_key(&node) => {
@@ -350,7 +360,7 @@ async fn joining(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure>
             ))
         };
         // The attempt is repeated, because a peer may not have applied the latest membership change yet.
-        if began.elapsed() >= timeout {
+        if started_at.elapsed() >= timeout {
             return Err(failure);
         }
         tokio::time::sleep(RETRY_PERIOD).await;
@@ -393,11 +403,11 @@ async fn ask_peers<'a>(
     cluster: &'a InitialCluster,
 ) -> Result<Vec<(&'a Url, PeerResponse)>, Failure> {
     let peers = cluster
-        .founders()
+        .initial_members()
         .zip(&cluster.members)
         .filter(|(_, urls)| **urls != cluster.own);
     let peers = peers.flat_map(|((node, _), urls)| urls.iter().map(move |url| (node, url)));
-    let asked = peers.map(async |(node, url)| {
+    let requests = peers.map(async |(node, url)| {
         let response = ask_for_members(
             &setup.config.peers,
             setup.member(),
@@ -407,5 +417,5 @@ async fn ask_peers<'a>(
         .await;
         Ok((url, response.map_err(|error| Failure::node(NAME, error))?))
     });
-    futures_util::future::try_join_all(asked).await
+    futures_util::future::try_join_all(requests).await
 }

@@ -46,7 +46,7 @@ pub(super) struct Restored {
 fn has_log(dir: &Path) -> io::Result<bool> {
     match dir.join("log/IDENTITY").try_exists() {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
-        found => found,
+        result => result,
     }
 }
 
@@ -107,13 +107,13 @@ impl DataDir {
     /// Moves the data of release 0.1.2 into `member`, and rejects an ambiguous layout. Returns the node's data directory.
     pub fn prepare(&self) -> io::Result<PathBuf> {
         let member = self.member();
-        let (is_old, is_new) = (has_log(&self.root)?, has_log(&member)?);
-        if is_old && is_new {
+        let (has_old_layout, has_new_layout) = (has_log(&self.root)?, has_log(&member)?);
+        if has_old_layout && has_new_layout {
             return Err(io::Error::other(
                 "both log and member/log have a member's data: move member away, or log, kv and snapshots",
             ));
         }
-        if (is_old || is_new)
+        if (has_old_layout || has_new_layout)
             && (is_database(&member.join(DATABASE)) || !wal::files(&member.join("wal"))?.is_empty())
         {
             return Err(io::Error::other(
@@ -121,28 +121,28 @@ impl DataDir {
                 restore into an empty directory",
             ));
         }
-        if fs::read_dir(member.join(DATABASE)).is_ok_and(|mut all| all.next().is_some()) {
+        if fs::read_dir(member.join(DATABASE)).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(io::Error::other(
                 "a file was copied into the placeholder member/snap/db, which restores nothing: take it out, and run `etcdutl \
                 snapshot restore` with an empty directory",
             ));
         }
         // A script has saved the placeholder as a backup, and then restored it. The member would serve an empty store.
-        if !(is_old || is_new) && is_placeholder(&member.join(DATABASE)) {
+        if !(has_old_layout || has_new_layout) && is_placeholder(&member.join(DATABASE)) {
             return Err(io::Error::other(format!(
                 "member/snap/db: {}; delete the file to start without data",
                 backup::PLACEHOLDER
             )));
         }
-        if is_old && !self.is_movable()? {
+        if has_old_layout && !self.is_movable()? {
             tracing::warn!(dir = %self.root.display(), "a part of the data is a link or a mount point, so the data stays outside `member`");
             return Ok(self.root.clone());
         }
-        let _lock = is_old.then(|| self.lock_old_log()).transpose()?;
+        let _lock = has_old_layout.then(|| self.lock_old_log()).transpose()?;
         if member.is_file() {
             fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
         }
-        if is_old {
+        if has_old_layout {
             create(&member)?;
             NODE_FILES
                 .iter()
@@ -155,12 +155,15 @@ impl DataDir {
     fn is_movable(&self) -> io::Result<bool> {
         let (device, root) = (self.root.metadata()?.dev(), self.root.canonicalize()?);
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default(); // a bind mount may have the same device
-        let is_fixed = |path: PathBuf| {
-            path.symlink_metadata()
-                .is_ok_and(|found| found.is_symlink() || (found.is_dir() && found.dev() != device))
-                || mounts.split(' ').any(|word| Path::new(word) == path)
+        let is_link_or_mount_point = |path: PathBuf| {
+            path.symlink_metadata().is_ok_and(|metadata| {
+                metadata.is_symlink() || (metadata.is_dir() && metadata.dev() != device)
+            }) || mounts.split(' ').any(|word| Path::new(word) == path)
         };
-        Ok(!NODE_FILES.iter().map(|name| root.join(name)).any(is_fixed))
+        Ok(!NODE_FILES
+            .iter()
+            .map(|name| root.join(name))
+            .any(is_link_or_mount_point))
     }
 
     fn lock_old_log(&self) -> io::Result<File> {
@@ -176,14 +179,18 @@ impl DataDir {
 
     /// Returns the restored snapshot from which a new member starts, if there is one. Fails if etcd has run on this directory.
     pub fn restored(&self) -> io::Result<Option<Restored>> {
-        let places = [self.member(), self.member().join(RESTORED)];
-        let database = places
+        let search_dirs = [self.member(), self.member().join(RESTORED)];
+        let database = search_dirs
             .iter()
             .map(|dir| dir.join(DATABASE))
             .find(|file| is_database(file));
         let mut logs = Vec::new();
-        let elsewhere = self.wal_dir.clone().filter(|_| database.is_some());
-        for dir in places.iter().map(|dir| dir.join("wal")).chain(elsewhere) {
+        let separate_wal_dir = self.wal_dir.clone().filter(|_| database.is_some());
+        for dir in search_dirs
+            .iter()
+            .map(|dir| dir.join("wal"))
+            .chain(separate_wal_dir)
+        {
             if logs.is_empty() {
                 logs = wal::files(&dir)?;
             }
@@ -203,15 +210,15 @@ impl DataDir {
     /// Moves the restored files from etcd's paths into `member/restored`, and returns the database's new path.
     ///
     /// Otherwise etcd could start on them, or a script could save the stale `member/snap/db` as a current backup.
-    pub fn keep_restored(&self) -> io::Result<PathBuf> {
-        let (member, kept) = (self.member(), self.member().join(RESTORED));
+    pub fn move_restored_files(&self) -> io::Result<PathBuf> {
+        let (member, restored_dir) = (self.member(), self.member().join(RESTORED));
         if is_database(&member.join(DATABASE)) {
-            create(&kept)?;
+            create(&restored_dir)?;
             ["wal", "snap"]
                 .iter()
-                .try_for_each(|name| move_entry(name, &member, &kept))?;
+                .try_for_each(|name| move_entry(name, &member, &restored_dir))?;
         }
-        Ok(kept.join(DATABASE))
+        Ok(restored_dir.join(DATABASE))
     }
 
     /// Writes placeholders at the paths of etcd's database and write-ahead log.
@@ -255,12 +262,12 @@ impl DataDir {
     ///
     /// Nothing is deleted, because the node's folders may contain files of other programs.
     pub fn set_aside(&self, node_dir: &Path) -> io::Result<PathBuf> {
-        let aside = tempfile::TempDir::with_prefix_in("removed-", self.member())?.keep();
-        move_entry(RESTORED, &self.member(), &aside)?;
+        let removed_dir = tempfile::TempDir::with_prefix_in("removed-", self.member())?.keep();
+        move_entry(RESTORED, &self.member(), &removed_dir)?;
         NODE_FILES
             .iter()
-            .try_for_each(|name| move_entry(name, node_dir, &aside))?;
-        Ok(aside)
+            .try_for_each(|name| move_entry(name, node_dir, &removed_dir))?;
+        Ok(removed_dir)
     }
 }
 

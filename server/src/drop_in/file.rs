@@ -15,17 +15,17 @@ const SECURITY_WORDS: [&str; 4] = ["allow", "auth", "crl", "trust"];
 pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     let text = std::fs::read(path).and_then(|bytes| decode_text(&bytes));
     let fields = yaml::parse(&text.map_err(|error| error.to_string())?)?;
-    let (mut flags, mut of_sections) = (Vec::new(), Vec::new());
-    for (name, value) in given(&fields) {
+    let (mut flags, mut section_flags) = (Vec::new(), Vec::new());
+    for (name, value) in non_null_fields(&fields) {
         let side = match &*name {
             "client-transport-security" => "client",
             "peer-transport-security" => "peer",
             "discovery-config" => {
                 let section = value.fields()?;
-                let endpoints = given(&section)
+                let endpoints = non_null_fields(&section)
                     .filter(|(field, _)| field.ends_with("endpoints") || field.ends_with("token"));
                 for (field, value) in endpoints {
-                    of_sections.push(flag(
+                    section_flags.push(flag(
                         format!("discovery-{}", field.trim_start_matches("discovery-")),
                         value,
                     )?);
@@ -38,26 +38,26 @@ pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
             }
         };
         let section = value.fields().map_err(|error| format!("{name}: {error}"))?;
-        for (field, value) in given(&section) {
-            let known = tls_flag(side, &field);
-            if known.is_none() && is_misspelt_check(&field, value) {
+        for (field, value) in non_null_fields(&section) {
+            let tls_flag_name = tls_flag(side, &field);
+            if tls_flag_name.is_none() && is_misspelt_check(&field, value) {
                 return Err(format!(
                     "{name} has no field `{field}`, so that check would be off: correct or remove it"
                 ));
             }
-            of_sections.push(flag(
-                known.unwrap_or_else(|| format!("{name}.{field}")),
+            section_flags.push(flag(
+                tls_flag_name.unwrap_or_else(|| format!("{name}.{field}")),
                 value,
             )?);
         }
     }
     flags.sort_by_key(|(name, _)| !name.starts_with(EXPERIMENTAL));
-    flags.append(&mut of_sections);
+    flags.append(&mut section_flags);
     Ok(flags)
 }
 
 /// Returns the non-null fields, with lowercase names. etcd's Go parser ignores case, and a null leaves the default.
-fn given(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
+fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
     let all = fields
         .iter()
         .map(|(name, value)| (name.to_lowercase(), &**value));

@@ -40,16 +40,16 @@ impl Flags {
                 continue;
             };
             let name = name.to_ascii_lowercase().replace('_', "-");
-            let wanted = if table::is_serve_flag(&name) {
+            let expected_prefix = if table::is_serve_flag(&name) {
                 "MULTIRAFT"
             } else {
                 "ETCD"
             };
-            if prefix == wanted {
+            if prefix == expected_prefix {
                 flags.set(&name, &value);
             }
         }
-        let mut typed = Self::default();
+        let mut command_line = Self::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
             if word == "--" && words.len() == 0 {
@@ -60,24 +60,24 @@ impl Flags {
             let (name, value) = flag
                 .split_once('=')
                 .map_or((flag, None), |(name, value)| (name, Some(value)));
-            let plain = table::canonical(name);
-            let value = match (plain, value) {
+            let canonical_name = table::canonical(name);
+            let value = match (canonical_name, value) {
                 ("h" | "help", _) => return Ok(Request::Help),
                 ("version", _) => return Ok(Request::Version),
-                _ if !table::is_known(plain) => {
+                _ if !table::is_known(canonical_name) => {
                     return Err(format!("etcd has no flag --{name}; --help lists the flags"));
                 }
                 (_, Some(value)) => value,
-                _ if table::is_switch(plain) => "true",
+                _ if table::is_switch(canonical_name) => "true",
                 _ => words
                     .next()
                     .ok_or_else(|| format!("--{name} needs a value"))?,
             };
             flags.set(name, value);
-            typed.set(name, value);
+            command_line.set(name, value);
         }
         if !flags.values.contains_key("config-file") {
-            typed.check_syntax()?;
+            command_line.check_syntax()?;
         }
         Ok(Request::Run(flags))
     }
@@ -100,11 +100,11 @@ impl Flags {
     /// Replaces etcd's own settings with those of `--config-file`, and refuses the unsupported ones.
     pub(super) fn with_file(mut self) -> Result<Self, String> {
         if let Some(path) = self.values.remove("config-file") {
-            let others = std::mem::take(&mut self.values);
+            let outside_file = std::mem::take(&mut self.values);
             for (name, value) in file::read(&path).map_err(|error| format!("{path}: {error}"))? {
                 self.set(&name, &value);
             }
-            for (name, value) in others {
+            for (name, value) in outside_file {
                 if name == "import" || table::is_serve_flag(&name) {
                     self.values.insert(name, value);
                 } else {
@@ -126,11 +126,11 @@ impl Flags {
     }
 
     fn check_refused(&self) -> Result<(), String> {
-        for (name, harmless, advice) in table::REFUSED {
-            let is_off = |value| harmless == "off" && parse_switch(value) == Ok(false);
+        for (name, tolerated_value, advice) in table::REFUSED {
+            let is_off = |value| tolerated_value == "off" && parse_switch(value) == Ok(false);
             if self
                 .text(name)
-                .is_some_and(|value| value != harmless && !is_off(value))
+                .is_some_and(|value| value != tolerated_value && !is_off(value))
             {
                 return Err(format!("--{name} is not supported: {advice}"));
             }
@@ -140,8 +140,11 @@ impl Flags {
 
     /// Returns the names of the given settings that have no effect.
     pub(super) fn without_effect(&self) -> Vec<&str> {
-        let idle = self.values.keys().filter(|name| !table::is_handled(name));
-        idle.chain(&self.replaced).map(String::as_str).collect()
+        let unhandled = self.values.keys().filter(|name| !table::is_handled(name));
+        unhandled
+            .chain(&self.replaced)
+            .map(String::as_str)
+            .collect()
     }
 
     pub(super) fn text(&self, name: &str) -> Option<&str> {
@@ -208,7 +211,7 @@ pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
     let exact = prefixes.find_map(|(prefix, radix)| {
         u64::from_str_radix(unsigned.strip_prefix(prefix)?, radix).ok()
     });
-    let of_float = || {
+    let parse_as_float = || {
         unsigned
             .parse::<f64>()
             .ok()?
@@ -216,7 +219,11 @@ pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
             .parse::<u64>()
             .ok()
     };
-    let number = i128::from(exact.or_else(of_float).ok_or("write a whole number")?);
+    let number = i128::from(
+        exact
+            .or_else(parse_as_float)
+            .ok_or("write a whole number")?,
+    );
     Ok(if text.starts_with('-') {
         -number
     } else {

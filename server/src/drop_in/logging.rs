@@ -45,7 +45,7 @@ impl Logging {
 
     /// Starts logging. Standard error is used in place of the systemd journal, and in place of a file that cannot be opened.
     pub(super) fn start(&self) -> Result<(), String> {
-        let (mut writer, mut faults) = (BoxMakeWriter::new(io::sink), Vec::new());
+        let (mut writer, mut open_errors) = (BoxMakeWriter::new(io::sink), Vec::new());
         let mut has_stderr = self.outputs.is_empty();
         for output in &self.outputs {
             match &**output {
@@ -57,11 +57,11 @@ impl Logging {
                     .open(path.trim_start_matches("file://"))
                 {
                     Ok(file) => writer = BoxMakeWriter::new(writer.and(file)),
-                    Err(error) => faults.push(format!("--log-outputs {path}: {error}")),
+                    Err(error) => open_errors.push(format!("--log-outputs {path}: {error}")),
                 },
             }
         }
-        if has_stderr || !faults.is_empty() {
+        if has_stderr || !open_errors.is_empty() {
             writer = BoxMakeWriter::new(writer.and(io::stderr));
         }
         let subscriber = tracing_subscriber::registry().with(self.args.filter(LevelFilter::OFF)?);
@@ -74,8 +74,8 @@ impl Logging {
             LogFormat::Text => subscriber.with(lines).init(),
             LogFormat::Json => subscriber.with(lines.event_format(JsonLine)).init(),
         }
-        for fault in faults {
-            tracing::warn!("{fault}");
+        for open_error in open_errors {
+            tracing::warn!("{open_error}");
         }
         Ok(())
     }

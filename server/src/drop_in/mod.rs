@@ -56,10 +56,10 @@ pub(crate) struct EtcdArgs {
 /// Returns the program's arguments. If the program was invoked as `etcd`, they are rewritten to start with `multiraft etcd`.
 pub(crate) fn with_subcommand(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut arguments: Vec<_> = arguments.collect();
-    let called = arguments
+    let program_name = arguments
         .first()
         .and_then(|path| Path::new(path).file_name());
-    if called.is_some_and(|name| name == NAME) {
+    if program_name.is_some_and(|name| name == NAME) {
         arguments.splice(..1, ["multiraft".into(), NAME.into()]);
     }
     arguments
@@ -72,7 +72,7 @@ fn refused(message: String) -> Failure {
     }
 }
 
-fn in_directory<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
+fn or_directory_failure<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
     result.map_err(|error| refused(format!("{}: {error}", setup.directory.root.display())))
 }
 
@@ -88,9 +88,9 @@ impl EtcdArgs {
                 return print_message(&format!("Usage: etcd [FLAG]...\n\n{}", table::help()));
             }
             Request::Version => {
-                let own = crate::VERSION;
+                let own_version = crate::VERSION;
                 return print_line(&format!(
-                    "etcd Version: {ETCD_VERSION}\nmultiraft Version: {own}"
+                    "etcd Version: {ETCD_VERSION}\nmultiraft Version: {own_version}"
                 ));
             }
         };
@@ -108,7 +108,7 @@ impl EtcdArgs {
             .warnings
             .iter()
             .for_each(|warning| tracing::warn!("{warning}"));
-        setup.config.data_dir = in_directory(&setup, setup.directory.prepare())?;
+        setup.config.data_dir = or_directory_failure(&setup, setup.directory.prepare())?;
         setup
             .self_signed
             .iter()
@@ -120,20 +120,21 @@ impl EtcdArgs {
                 started = start(&setup, rejoin_plan) => started?,
                 () = signals.recv() => return Ok(()),
             };
-            let ended = tokio::select! {
+            let outcome = tokio::select! {
                 biased;
                 () = signals.recv() => Ok(None),
-                ended = run_member(&node, &setup, start_plan) => ended,
+                outcome = run_member(&node, &setup, start_plan) => outcome,
             };
-            rejoin_plan = match ended {
+            rejoin_plan = match outcome {
                 Ok(Some(start_plan)) => Some(start_plan),
-                ended => return serve::stop(node).await.and(ended.map(drop)),
+                outcome => return serve::stop(node).await.and(outcome.map(drop)),
             };
             node.shut_down()
                 .await
                 .map_err(|error| Failure::node(NAME, error))?;
-            let aside = in_directory(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
-            tracing::warn!(remains = %aside.display(), "the member was removed and added again, and joins with its new id");
+            let removed_dir =
+                or_directory_failure(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
+            tracing::warn!(remains = %removed_dir.display(), "the member was removed and added again, and joins with its new id");
         }
     }
 }
@@ -149,7 +150,7 @@ async fn run_member(
 ) -> Result<Option<StartPlan>, Failure> {
     let mut is_restarting = start_plan.is_none();
     let serving = async {
-        enter_group(node, setup, start_plan).await?;
+        start_group(node, setup, start_plan).await?;
         node.serving().await;
         is_restarting = false;
         // Scripts and etcd's own tests wait for this exact text.
@@ -158,7 +159,7 @@ async fn run_member(
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
         std::future::pending().await
     };
-    let failed = tokio::select! {
+    let start_result = tokio::select! {
         biased;
         () = node.removed() => None,
         peer = node.left_out() => {
@@ -166,21 +167,21 @@ async fn run_member(
             tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
-        failed = serving => {
+        start_result = serving => {
             if node.knows_group() {
-                return failed;
+                return start_result;
             }
-            Some(failed)
+            Some(start_result)
         }
     };
-    in_directory(setup, setup.directory.remove_placeholder())?;
+    or_directory_failure(setup, setup.directory.remove_placeholder())?;
     if is_restarting
         && !setup.forces_new_cluster
         && let Some(start_plan) = cluster::rejoin_plan(setup, identity_of(node)).await
     {
         return Ok(Some(start_plan));
     }
-    failed.unwrap_or_else(|| {
+    start_result.unwrap_or_else(|| {
         tracing::warn!("{REMOVED}");
         if setup.forces_new_cluster {
             return Err(refused(
@@ -233,7 +234,7 @@ async fn start(
 }
 
 /// Resumes the member's group, or creates or joins the group at the first start.
-async fn enter_group(
+async fn start_group(
     node: &Node,
     setup: &Setup,
     start_plan: Option<StartPlan>,
@@ -250,7 +251,7 @@ async fn enter_group(
         } else {
             node.resume().await
         };
-        return resumed.map_err(|status| not_entered(&status));
+        return resumed.map_err(|status| group_start_failure(&status));
     }
     let start_plan = match start_plan {
         Some(start_plan) => start_plan,
@@ -264,10 +265,10 @@ async fn enter_group(
     }
     node.enter(start_plan.entry)
         .await
-        .map_err(|status| not_entered(&status))
+        .map_err(|status| group_start_failure(&status))
 }
 
-fn not_entered(status: &tonic::Status) -> Failure {
+fn group_start_failure(status: &tonic::Status) -> Failure {
     refused(match status.code() {
         tonic::Code::ResourceExhausted if has_cause(status, &BackendError::DiskFull) => {
             "the disk is too full: a member needs 320 MiB that stay free, beside its data and its log (see --segment-size)".to_owned()

@@ -106,15 +106,16 @@ pub(super) fn is_known(name: &str) -> bool {
 }
 
 pub(super) fn help() -> String {
-    let listed = |names: Vec<&str>| wrapped(&format!("  --{}", names.join(" --")), 80).join("\n");
+    let format_flags =
+        |names: Vec<&str>| wrapped(&format!("  --{}", names.join(" --")), 80).join("\n");
     format!(
         "The node takes etcd's flags, its ETCD_* variables and its YAML file. It serves one group. The program does the same \
         under the name `etcd`.\n\n\
         --import FILE begins a new cluster of one member from a file of `etcdctl snapshot save`.\n\n\
         Translated:\n{}\n\nAs for serve:\n{}\n\nRefused:\n{}\n\nThe other flags of etcd have no effect. One warning names those that are given.\n\n\
         Example:\n  multiraft etcd --data-dir demo.etcd",
-        listed(TRANSLATED.split_whitespace().collect()),
-        listed(SERVE_FLAGS.split_whitespace().collect()),
-        listed(REFUSED.iter().map(|(name, ..)| *name).collect()),
+        format_flags(TRANSLATED.split_whitespace().collect()),
+        format_flags(SERVE_FLAGS.split_whitespace().collect()),
+        format_flags(REFUSED.iter().map(|(name, ..)| *name).collect()),
     )
 }

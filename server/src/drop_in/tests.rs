@@ -201,8 +201,8 @@ fn a_wrong_initial_cluster_stops_only_the_first_start() {
         assert!(
             setup
                 .cluster
-                .fault
-                .is_some_and(|fault| fault.contains(cause)),
+                .flag_error
+                .is_some_and(|flag_error| flag_error.contains(cause)),
             "{members}"
         );
     }

@@ -70,8 +70,8 @@ impl Setup {
             warnings: Vec::new(),
             self_signed: Vec::new(),
         };
-        setup.serve_clients(flags, &mut member)?;
-        setup.serve_peers(flags, &peer_urls, &mut member)?;
+        setup.set_client_listeners(flags, &mut member)?;
+        setup.set_peer_listeners(flags, &peer_urls, &mut member)?;
         setup.apply_serve_flags(flags)?;
         setup.set_limits(flags)?;
         setup.set_times(flags)?;
@@ -89,21 +89,21 @@ impl Setup {
 
     /// Applies the flags that are shared with `serve`. The parser of `serve` reads them, so both modes accept the same values.
     fn apply_serve_flags(&mut self, flags: &Flags) -> Result<(), String> {
-        let word = |name| {
+        let to_argument = |name| {
             let text = flags.text(name)?;
             Some(format!(
                 "--{name}={}",
                 parse_integer(text).map_or(text.to_owned(), |number| number.to_string())
             ))
         };
-        let words = table::SERVE_FLAGS
+        let arguments = table::SERVE_FLAGS
             .split_whitespace()
-            .filter_map(word)
+            .filter_map(to_argument)
             .chain(["--node=1".to_owned()]);
         let command = Given::augment_args(Command::new(super::NAME).no_binary_name(true))
             .mut_args(|flag| flag.env(None));
         let given = command
-            .try_get_matches_from(words)
+            .try_get_matches_from(arguments)
             .and_then(|matches| Given::from_arg_matches(&matches));
         let first_line = |text: String| {
             text.trim_start_matches("error: ")
@@ -135,23 +135,23 @@ impl Setup {
         if let Some(quota) = flags.number("quota-backend-bytes", i64::MAX)? {
             config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota means no limit
         }
-        replace(
+        override_if_given(
             &mut config.snapshot_entry_threshold,
             flags.number("snapshot-count", u64::MAX)?,
         );
-        replace(
+        override_if_given(
             &mut config.compaction_retain_entries,
             flags.number("snapshot-catchup-entries", u64::MAX)?,
         );
-        replace(
+        override_if_given(
             &mut config.limits.concurrent_streams,
             flags.number("max-concurrent-streams", u32::MAX)?,
         );
-        replace(
+        override_if_given(
             &mut tuning.max_txn_ops,
             flags.number("max-txn-ops", usize::MAX)?,
         );
-        replace(
+        override_if_given(
             &mut tuning.max_request_bytes,
             flags.number("max-request-bytes", usize::MAX)?,
         );
@@ -173,17 +173,17 @@ impl Setup {
                     .map(|millis| Duration::from_millis(millis.into())),
             )
         };
-        replace(&mut config.heartbeat_period, millis("heartbeat-interval")?);
-        replace(&mut config.election_timeout, millis("election-timeout")?);
-        replace(
+        override_if_given(&mut config.heartbeat_period, millis("heartbeat-interval")?);
+        override_if_given(&mut config.election_timeout, millis("election-timeout")?);
+        override_if_given(
             &mut config.corrupt_check_time,
             flags.duration("corrupt-check-time")?,
         );
-        replace(
+        override_if_given(
             &mut config.slow_request,
             flags.duration("warning-unary-request-duration")?,
         );
-        replace(
+        override_if_given(
             &mut self.tuning.watch_progress_interval,
             flags.duration("watch-progress-notify-interval")?,
         );
@@ -197,14 +197,17 @@ impl Setup {
                 .to_owned(),
             auto_compaction_mode: mode.unwrap_or(CompactionMode::Periodic),
         };
-        let kept = &history.auto_compaction_retention;
+        let retention_text = &history.auto_compaction_retention;
         match history.retention() {
             Ok(retention) => config.retention = retention,
             // In revision mode, etcd reads a duration's nanoseconds as a number of revisions. No cluster ever has that many.
-            Err(_) if parse_period(kept).is_ok() || kept.parse::<u64>().is_ok() => {
+            Err(_)
+                if parse_period(retention_text).is_ok()
+                    || retention_text.parse::<u64>().is_ok() =>
+            {
                 config.retention = None;
                 self.warnings.push(format!(
-                    "--auto-compaction-retention {kept} keeps all history in this mode"
+                    "--auto-compaction-retention {retention_text} keeps all history in this mode"
                 ));
             }
             Err(error) => return Err(format!("--auto-compaction-retention: {error}")),
@@ -213,7 +216,7 @@ impl Setup {
     }
 }
 
-fn replace<T>(default: &mut T, given: Option<T>) {
+fn override_if_given<T>(default: &mut T, given: Option<T>) {
     if let Some(given) = given {
         *default = given;
     }
@@ -240,14 +243,14 @@ fn password_cost(flags: &Flags) -> Result<u32, String> {
 }
 
 fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
-    let is_13 = |text: &str| match text {
+    let is_tls13 = |text: &str| match text {
         "TLS1.2" => Ok(false),
         "TLS1.3" => Ok(true),
         _ => Err("write TLS1.2 or TLS1.3"),
     };
     let mut policy = TlsPolicy::default();
-    policy.refuses_tls12 = flags.read("tls-min-version", is_13)? == Some(true);
-    policy.refuses_tls13 = flags.read("tls-max-version", is_13)? == Some(false);
+    policy.refuses_tls12 = flags.read("tls-min-version", is_tls13)? == Some(true);
+    policy.refuses_tls13 = flags.read("tls-max-version", is_tls13)? == Some(false);
     policy.cipher_suites = flags.list("cipher-suites");
     policy.clients.common_names = flags.list("client-cert-allowed-cn");
     policy.clients.hosts = flags.list("client-cert-allowed-hostname");
@@ -266,7 +269,7 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
 /// Whether `--auth-token` disables password logins. etcd cannot issue tokens without a token type, or with only a public key.
 fn refuses_passwords(flags: &Flags) -> bool {
     let options = flags.list("auth-token");
-    let has = |name| {
+    let has_option = |name| {
         let mut pairs = options.iter().filter_map(|option| option.split_once('='));
         pairs.any(|(key, value)| key == name && !value.is_empty())
     };
@@ -275,7 +278,7 @@ fn refuses_passwords(flags: &Flags) -> bool {
         .and_then(|text| text.split(',').next())
     {
         Some("") => true,
-        Some("jwt") => has("pub-key") && !has("priv-key"),
+        Some("jwt") => has_option("pub-key") && !has_option("priv-key"),
         _ => false,
     }
 }

@@ -34,13 +34,13 @@ impl FromStr for Url {
             .split_once("://")
             .ok_or("write a URL, as in http://10.0.0.1:2379")?;
         // Port 0 means any free port. `parse_host` rejects it, so the URL is parsed with port 1 in its place.
-        let any_port = rest
+        let with_dummy_port = rest
             .strip_suffix(":0")
             .map(|host| format!("{scheme}://{host}:1"));
-        let (host, port) = parse_host(any_port.as_deref().unwrap_or(text))?;
+        let (host, port) = parse_host(with_dummy_port.as_deref().unwrap_or(text))?;
         Ok(Self {
             host,
-            port: port.filter(|_| any_port.is_none()).unwrap_or(0),
+            port: port.filter(|_| with_dummy_port.is_none()).unwrap_or(0),
             has_tls: scheme.eq_ignore_ascii_case("https"),
         })
     }
@@ -115,23 +115,23 @@ impl Url {
 }
 
 async fn resolve(address: &PeerAddress) -> Vec<SocketAddr> {
-    let found = tokio::net::lookup_host((address.host.as_str(), address.port)).await;
-    found.into_iter().flatten().collect()
+    let addresses = tokio::net::lookup_host((address.host.as_str(), address.port)).await;
+    addresses.into_iter().flatten().collect()
 }
 
 /// Returns the listeners for these URLs, without duplicates and without those that a wildcard address covers.
 pub(super) fn listeners(urls: &[Url]) -> Vec<Listen> {
-    let mut wanted: Vec<_> = urls.iter().map(Url::listen).collect();
-    wanted.sort_by_key(|one| !socket::is_wildcard(&one.host));
-    let mut kept: Vec<Listen> = Vec::new();
-    for one in wanted {
+    let mut candidates: Vec<_> = urls.iter().map(Url::listen).collect();
+    candidates.sort_by_key(|listener| !socket::is_wildcard(&listener.host));
+    let mut distinct: Vec<Listen> = Vec::new();
+    for listener in candidates {
         let covers = |other: &Listen| {
-            (other.port, other.has_tls) == (one.port, one.has_tls)
-                && (other.host == one.host || socket::is_wildcard(&other.host))
+            (other.port, other.has_tls) == (listener.port, listener.has_tls)
+                && (other.host == listener.host || socket::is_wildcard(&other.host))
         };
-        if !kept.iter().any(covers) {
-            kept.push(one);
+        if !distinct.iter().any(covers) {
+            distinct.push(listener);
         }
     }
-    kept
+    distinct
 }

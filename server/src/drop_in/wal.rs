@@ -38,7 +38,7 @@ struct FirstNumber {
 
 /// Decodes a log entry, or the configuration change inside it. The data of a configuration change is a member in JSON.
 #[derive(Message)]
-struct Wrapper {
+struct EntryOrConfChange {
     #[prost(uint64, tag = "1")]
     kind: u64,
     #[prost(bytes = "vec", tag = "4")]
@@ -73,7 +73,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
         .map(|entry| Ok(entry?.path()))
         .collect::<io::Result<_>>()?;
     paths.retain(|path| {
-        path.extension().is_some_and(|end| end == "wal")
+        path.extension().is_some_and(|extension| extension == "wal")
             && !path.ends_with(super::data_dir::PLACEHOLDER)
     });
     Ok(paths)
@@ -87,28 +87,28 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
     let mut file = BufReader::new(File::open(file)?);
     let (mut members, mut own_id, mut term) = (Members::default(), 0, 0);
     loop {
-        let mut head = [0; 8];
-        let bytes = match file.read_exact(&mut head) {
+        let mut frame_header = [0; 8];
+        let bytes = match file.read_exact(&mut frame_header) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => 0,
-            read => read.map(|()| u64::from_le_bytes(head) << 8 >> 8)?,
+            read => read.map(|()| u64::from_le_bytes(frame_header) << 8 >> 8)?,
         };
         if bytes == 0 || bytes > MAX_RECORD_BYTES {
             return Ok((bytes == 0 && term == 1 && !members.own.is_empty()).then_some(members));
         }
         let mut record = Vec::new();
         file.by_ref().take(bytes).read_to_end(&mut record)?;
-        file.seek_relative((head[7] & 7).into())?;
+        file.seek_relative((frame_header[7] & 7).into())?;
         let Record { kind, data } = Record::decode(&record[..])?;
         match kind {
             METADATA => own_id = FirstNumber::decode(&data[..])?.number,
             STATE => term = FirstNumber::decode(&data[..])?.number,
             ENTRY => {
-                let entry = Wrapper::decode(&data[..])?;
+                let entry = EntryOrConfChange::decode(&data[..])?;
                 if entry.kind != CONF_CHANGE || term != 0 {
                     return Ok(None);
                 }
                 members.add(
-                    &serde_json::from_slice(&Wrapper::decode(&entry.data[..])?.data)?,
+                    &serde_json::from_slice(&EntryOrConfChange::decode(&entry.data[..])?.data)?,
                     own_id,
                 )?;
             }

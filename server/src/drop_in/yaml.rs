@@ -79,8 +79,8 @@ impl Reader<'_> {
             | Event::SequenceEnd
             | Event::MappingEnd => return Ok(None),
             Event::Alias { anchor } => {
-                let found = self.anchors.get(&anchor).cloned();
-                return found
+                let anchored = self.anchors.get(&anchor).cloned();
+                return anchored
                     .map(Some)
                     .ok_or_else(|| format!("the anchor `{anchor}` is unknown"));
             }
@@ -120,8 +120,8 @@ fn mapping(keys_and_values: &[Rc<Value>]) -> Result<Fields, String> {
     for [key, value] in keys_and_values.as_chunks().0 {
         match (key.scalar().ok_or("a key must be text")?, &**value) {
             ("<<", Value::List(merged)) => {
-                for one in merged.iter().rev() {
-                    fields.extend(one.fields()?);
+                for source in merged.iter().rev() {
+                    fields.extend(source.fields()?);
                 }
             }
             ("<<", merged) => fields.extend(merged.fields()?),

@@ -5,12 +5,12 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use multiraft_server_service::groups::NodeInfo;
 
 /// The suggestion for a new node that is not configured to join a cluster.
-pub(super) const FOUND: &str =
+pub(super) const CREATE_CLUSTER: &str =
     "to found a new cluster, list all its nodes in: multiraft cluster init";
 /// The suggestion for any other node.
 pub(super) const INSPECT: &str = "to see the cluster's health, run: multiraft cluster status";
 
-pub(super) fn log(node: &NodeInfo, next: &str) {
+pub(super) fn log(node: &NodeInfo, suggestion: &str) {
     let address = reachable(&node.api_address);
     let (scheme, flags) = if node.has_tls {
         ("https", " --cacert FILE --cert FILE --key FILE")
@@ -18,17 +18,17 @@ pub(super) fn log(node: &NodeInfo, next: &str) {
         ("http", "")
     };
     tracing::info!("the console is at {scheme}://{address}/");
-    tracing::info!("{next} --endpoint {address}{flags}");
+    tracing::info!("{suggestion} --endpoint {address}{flags}");
 }
 
 /// Replaces a wildcard address with the loopback address, because browsers reject a wildcard.
 fn reachable(address: &str) -> String {
     match address.parse() {
-        Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => {
-            format!("{}:{}", Ipv4Addr::LOCALHOST, all.port())
+        Ok(SocketAddr::V4(socket)) if socket.ip().is_unspecified() => {
+            format!("{}:{}", Ipv4Addr::LOCALHOST, socket.port())
         }
-        Ok(SocketAddr::V6(all)) if all.ip().is_unspecified() => {
-            format!("[{}]:{}", Ipv6Addr::LOCALHOST, all.port())
+        Ok(SocketAddr::V6(socket)) if socket.ip().is_unspecified() => {
+            format!("[{}]:{}", Ipv6Addr::LOCALHOST, socket.port())
         }
         Ok(_) | Err(_) => address.to_owned(),
     }

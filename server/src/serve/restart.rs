@@ -25,27 +25,30 @@ const REPEATED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 const PROBES_VARIABLE: &str = "PROBES_BEFORE_RESTART";
 
 /// Waits until the node has failed and the disk of its log works again. Returns the number of probes that were required.
-pub(super) async fn wait_until_due(node: &Node, log_dir: &Path) -> u32 {
+pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> u32 {
     let started = Instant::now();
     while !node.has_failed() {
         tokio::time::sleep(PROBE_PERIOD).await;
     }
-    let before = env::var(PROBES_VARIABLE)
+    let previous_probes = env::var(PROBES_VARIABLE)
         .ok()
         .filter(|_| started.elapsed() < REPEATED_FAILURE_WINDOW);
-    let before = before.and_then(|text| text.parse::<u32>().ok());
-    let (needed, mut passed) = (before.map_or(MIN_PROBES, |it| it.saturating_mul(2)), 0);
-    while passed < needed {
+    let previous_probes = previous_probes.and_then(|text| text.parse::<u32>().ok());
+    let (required_probes, mut successful_probes) = (
+        previous_probes.map_or(MIN_PROBES, |it| it.saturating_mul(2)),
+        0,
+    );
+    while successful_probes < required_probes {
         tokio::time::sleep(PROBE_PERIOD).await;
         let dir = log_dir.to_owned();
         let probed = tokio::task::spawn_blocking(move || probe_disk(&dir)).await;
-        passed = if matches!(probed, Ok(Ok(_))) {
-            passed + 1
+        successful_probes = if matches!(probed, Ok(Ok(_))) {
+            successful_probes + 1
         } else {
             0
         };
     }
-    needed
+    required_probes
 }
 
 /// Replaces the process with `exec`, which keeps its id and arguments. To the node this is a crash. Returns only on failure.

@@ -27,10 +27,10 @@ use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_message, print_note};
 
 pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
-    let (id, earlier) =
+    let (id, earlier_key_count) =
         keys::generate(file).map_err(|error| Failure::node("backup keygen", error))?;
     ignore_secret(file);
-    let advice = match earlier {
+    let advice = match earlier_key_count {
         0 => "Nothing can be restored without this file: keep a copy outside the cluster.",
         _ => {
             "The first key still encrypts. Restart all nodes with this file, move its last line to the top, and restart them again."
@@ -79,9 +79,9 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         max_age: args.max_age,
     };
     let verification = Verification::prepare(source, request).await?;
-    let count = groups(verification.wanted.len());
-    let reading = || "reading the records".to_owned();
-    let mut total = with_progress(print_note, reading, verification.records()).await?;
+    let group_count_text = groups(verification.wanted.len());
+    let progress_line = || "reading the records".to_owned();
+    let mut total = with_progress(print_note, progress_line, verification.records()).await?;
     for error in &total.errors {
         print_note(&format!("records: {error}"));
     }
@@ -89,15 +89,16 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     while let Some(verdict) = source.reading(verdicts.next()).await {
         let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
-        let complete = verdict.complete.filter(|_| is_live(group));
+        let complete_until = verdict.complete.filter(|_| is_live(group));
         let heartbeats = &source.tenants.heartbeats;
-        let has_stopped = complete.is_some_and(|it| heartbeats.is_overdue(it, verification.began));
+        let has_stopped =
+            complete_until.is_some_and(|it| heartbeats.is_overdue(it, verification.began));
         let json = json!({
             "groupId": group.group_id, "name": group.name, "objects": verdict.objects, "keyIds": key_names(&verdict.key_ids),
             "errors": errors, "revision": verdict.newest.map(|it| it.revision), "hasStopped": has_stopped,
-            "time": verdict.newest.map(|it| it.time.to_string()), "completeUntil": complete.map(|it| it.to_string()),
+            "time": verdict.newest.map(|it| it.time.to_string()), "completeUntil": complete_until.map(|it| it.to_string()),
         });
-        let outcome = match (verdict.newest, complete) {
+        let outcome = match (verdict.newest, complete_until) {
             _ if !errors.is_empty() => errors.join("\n  "),
             (None, _) => "no backup".to_owned(),
             (Some(newest), None) => format!("intact up to {newest}"),
@@ -114,7 +115,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     }
     if !args.json {
         print_message(&format!(
-            "{count}; objects: {}; keys in use: {}",
+            "{group_count_text}; objects: {}; keys in use: {}",
             total.objects,
             key_names(&total.key_ids).join(", ")
         ))?;
@@ -149,13 +150,13 @@ pub(crate) struct ExportPointArgs {
 pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
     let destination = Destination {
         path: &args.file,
-        may_exist: args.force,
+        may_overwrite: args.force,
     };
-    destination.check_absent()?;
+    destination.check_may_write()?;
     let location = args.bucket.location()?;
     let (choice, snapshot) = Source::export(location, &args.group, args.point.point()).await?;
-    let begun = partial_file(&args.file);
-    let (file, partial) = begun.map_err(|source| Failure::file(&args.file, source))?;
+    let created = partial_file(&args.file);
+    let (file, partial) = created.map_err(|source| Failure::file(&args.file, source))?;
     let (file, name) = (file.into_std().await, args.file.display().to_string());
     let writing = blocking("backup export", move || {
         let written = snapshot
@@ -163,8 +164,8 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
             .and_then(|()| file.sync_all());
         written.map_err(|error| format!("{name}: {error}"))
     });
-    let line = || format!("writing {}", args.file.display());
-    with_progress(print_note, line, writing).await?;
+    let progress_line = || format!("writing {}", args.file.display());
+    with_progress(print_note, progress_line, writing).await?;
     destination.finish(partial).await?;
     print_either(
         args.json,
@@ -193,8 +194,8 @@ pub(super) async fn forget(args: ForgetArgs) -> Result<(), Failure> {
         )));
     }
     let source = Source::open("backup forget", bucket.location()?, Fallback::TheOnlyOne).await?;
-    let count = forget::forget(&source, &group).await?;
+    let object_count = forget::forget(&source, &group).await?;
     print_message(&format!(
-        "erased the backups of group {group}; objects: {count}"
+        "erased the backups of group {group}; objects: {object_count}"
     ))
 }

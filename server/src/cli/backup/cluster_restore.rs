@@ -41,13 +41,14 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
         options: args.connection.options(),
     };
     let restore = prepare(request, args.bucket.location()?).await?;
-    let (count, mut done, mut failures) = (restore.wanted.len(), 0, Vec::new());
+    let (count, mut finished_count, mut failures) = (restore.wanted.len(), 0, Vec::new());
     let (source, mut outcomes) = (&restore.source, restore.run());
     let directory = source.directory();
-    let alive = source.tenants.heartbeats.last();
-    let alive = alive.map_or(String::new(), |it| format!(", and was last alive at {it}"));
+    let last_heartbeat = source.tenants.heartbeats.last();
+    let last_heartbeat =
+        last_heartbeat.map_or(String::new(), |it| format!(", and was last alive at {it}"));
     print_note(&format!(
-        "directory {directory} has {}{alive}",
+        "directory {directory} has {}{last_heartbeat}",
         groups(count)
     ));
     while let Some((group, outcome)) = source.reading(outcomes.next()).await {
@@ -68,12 +69,12 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
                 point_json(&choice),
                 format!("would get {}", choice.text()),
             ),
-            Ok(Outcome::Restored(choice, new)) => (
+            Ok(Outcome::Restored(choice, new_group)) => (
                 "restored",
-                restored_json(&choice, &new),
+                restored_json(&choice, &new_group),
                 format!(
                     "has the id {} now, with {}, and goes on from revision {}",
-                    new.group_id, choice.plan.moment, new.first_revision
+                    new_group.group_id, choice.plan.moment, new_group.first_revision
                 ),
             ),
             Err(error) => {
@@ -84,8 +85,8 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
             }
         };
         (json["outcome"], json["name"]) = (outcome.into(), group.name.clone().into());
-        done += 1;
-        let text = format!("{done}/{count} {title} {text}");
+        finished_count += 1;
+        let text = format!("{finished_count}/{count} {title} {text}");
         print_either(args.connection.json, &json, &text)?;
     }
     if failures.is_empty() {

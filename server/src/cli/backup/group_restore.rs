@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::args::{BucketArgs, PointArgs};
 use super::{point_json, print_either};
 use crate::cli::parsers::check_confirmed;
-use crate::cli::record_text::runs_on;
+use crate::cli::record_text::placement_text;
 use crate::cli::{ConnectionArgs, Failure};
 
 #[derive(Debug, Args)]
@@ -75,24 +75,28 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         dry_run: args.dry_run,
     };
     let (location, options) = (args.bucket.location()?, args.connection.options());
-    let (choice, new) = group_restore::restore(request, location, &options).await?;
-    let Some(new) = new else {
+    let (choice, new_group) = group_restore::restore(request, location, &options).await?;
+    let Some(new_group) = new_group else {
         let text = format!("the restore would give {}", choice.text());
         return print_either(args.connection.json, &point_json(&choice), &text);
     };
     let text = format!(
         "{}\nIt has {}, and goes on from revision {}",
-        runs_on(&new),
+        placement_text(&new_group),
         choice.text(),
-        new.first_revision
+        new_group.first_revision
     );
-    print_either(args.connection.json, &restored_json(&choice, &new), &text)
+    print_either(
+        args.connection.json,
+        &restored_json(&choice, &new_group),
+        &text,
+    )
 }
 
-pub(super) fn restored_json(choice: &Choice, new: &GroupRecord) -> Value {
+pub(super) fn restored_json(choice: &Choice, new_group: &GroupRecord) -> Value {
     let mut json = point_json(choice);
-    json["name"] = new.name.clone().into();
-    json["newGroupId"] = new.group_id.into();
-    json["newRevision"] = new.first_revision.into();
+    json["name"] = new_group.name.clone().into();
+    json["newGroupId"] = new_group.group_id.into();
+    json["newRevision"] = new_group.first_revision.into();
     json
 }

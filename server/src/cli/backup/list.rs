@@ -40,8 +40,8 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
     };
-    let stored = source.work(|tenants| tenants.archive.groups()).await?;
-    groups.retain(|group| is_live(group) || stored.binary_search(&group.group_id).is_ok());
+    let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
+    groups.retain(|group| is_live(group) || ids_in_bucket.binary_search(&group.group_id).is_ok());
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;
     }
@@ -58,20 +58,26 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
         if objects.is_empty() {
             print_note(&format!("{} has no backup", group_title(&group)));
         }
-        for line in lines(&objects) {
-            let (json, text) = describe(source, &group, line);
+        for timeline_objects in lines(&objects) {
+            let (json, text) = describe(source, &group, timeline_objects);
             print_either(args.json, &json, &text)?;
         }
     }
     Ok(())
 }
 
-fn describe(source: &Source, group: &GroupRecord, line: &[Listed]) -> (Value, String) {
+fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -> (Value, String) {
     let (directory, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
-    let (newest, ranges) = (line[line.len() - 1].name, ranges(line));
+    let (newest, ranges) = (
+        timeline_objects[timeline_objects.len() - 1].name,
+        ranges(timeline_objects),
+    );
     let (timeline, bytes) = (
         newest.timeline.number,
-        line.iter().map(|object| object.bytes).sum::<u64>(),
+        timeline_objects
+            .iter()
+            .map(|object| object.bytes)
+            .sum::<u64>(),
     );
     let state = match group.successor {
         _ if is_live(group) => "",
@@ -83,25 +89,25 @@ fn describe(source: &Source, group: &GroupRecord, line: &[Listed]) -> (Value, St
         "{}{state}, timeline {timeline}: {}, objects: {}",
         group_title(group),
         HumanBytes(bytes),
-        line.len()
+        timeline_objects.len()
     )];
     // On a terminal, each end of a range gets its own line, because both together exceed 80 columns.
-    let between = if stdout().is_terminal() {
+    let separator = if stdout().is_terminal() {
         "\n    "
     } else {
         " "
     };
-    let (mut kept, mut gaps) = (Vec::new(), Vec::new());
-    for (at, Range { first, last }) in ranges.iter().enumerate() {
-        text.push(format!("  from {first}{between}to {last}"));
-        kept.push(json!({
+    let (mut restorable, mut gaps) = (Vec::new(), Vec::new());
+    for (index, Range { first, last }) in ranges.iter().enumerate() {
+        text.push(format!("  from {first}{separator}to {last}"));
+        restorable.push(json!({
             "firstRevision": first.revision, "firstTime": first.time.to_string(),
             "lastRevision": last.revision, "lastTime": last.time.to_string(),
         }));
         let (from, to) = (
             last.revision + 1,
             ranges
-                .get(at + 1)
+                .get(index + 1)
                 .map_or(newest.revision, |next| next.first.revision - 1),
         );
         if from <= to {
@@ -111,7 +117,7 @@ fn describe(source: &Source, group: &GroupRecord, line: &[Listed]) -> (Value, St
     }
     let json = json!({
         "directoryId": directory.to_string(), "groupId": group.group_id, "name": group.name, "tenantId": group.tenant_id,
-        "isLive": is_live(group), "timeline": timeline, "objects": line.len(), "bytes": bytes, "ranges": kept, "gaps": gaps,
+        "isLive": is_live(group), "timeline": timeline, "objects": timeline_objects.len(), "bytes": bytes, "ranges": restorable, "gaps": gaps,
         "isDropped": is_dropped,
     });
     (json, text.join("\n"))

@@ -35,8 +35,8 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
         groups: args.groups.iter().map(ToString::to_string).collect(),
         ..ListGroupsRequest::default()
     };
-    let mut wanted = directory.list(request).await?.groups;
-    if let Some(group) = wanted
+    let mut selected = directory.list(request).await?.groups;
+    if let Some(group) = selected
         .iter()
         .find(|group| !args.groups.is_empty() && !is_backed_up(group))
     {
@@ -45,12 +45,12 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
             message: format!("{} is purged, or serves no tenant yet", group_title(group)),
         });
     }
-    wanted.retain(is_backed_up);
+    selected.retain(is_backed_up);
     let uploads = Uploads::new(&directory, args.base);
-    let progress = || format!("waiting for {}", groups(uploads.pending(&wanted).len()));
-    let records = with_progress(print_note, progress, uploads.run(&wanted)).await;
-    let mut failed = 0;
-    for group in &wanted {
+    let progress = || format!("waiting for {}", groups(uploads.pending(&selected).len()));
+    let records_upload = with_progress(print_note, progress, uploads.run(&selected)).await;
+    let mut failed_count = 0;
+    for group in &selected {
         match uploads.outcome(group) {
             Ok(revision) => print_either(
                 args.connection.json,
@@ -61,15 +61,15 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
                 ),
             )?,
             Err(cause) => {
-                failed += 1;
+                failed_count += 1;
                 print_note(&format!("{}: {cause}", group_title(group)));
             }
         }
     }
-    let left = match (records, failed) {
+    let left = match (records_upload, failed_count) {
         (Ok(_), 0) => return Ok(()),
         (Err(cause), 0) => format!("the bucket may lack the directory's records: {cause}"),
-        (_, failed) => format!("the bucket may lack writes of {}", groups(failed)),
+        (_, failed_count) => format!("the bucket may lack writes of {}", groups(failed_count)),
     };
     Err(Failure::Incomplete { what: WHAT, left })
 }

@@ -15,36 +15,36 @@ use crate::cli::output::{print_note, print_response};
 use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
-const NO_WAY_BACK: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
+const NO_DOWNGRADE_NOTE: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
 /// The default timeout of `--waiting-seat`. The other nodes may still be starting, and their names may not resolve yet.
-const FOUNDING_TIMEOUT: Duration = Duration::from_secs(120);
+const WAITING_SEAT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the directory through the endpoints, or through a local node if `seat` is given.
+/// Creates the directory through the endpoints, or through a local node if `waiting_node_dir` is given.
 ///
-/// `seat` is the data directory of a node that was started with `serve --wait-for-cluster`.
+/// `waiting_node_dir` is the data directory of a node that was started with `serve --wait-for-cluster`.
 pub(super) async fn init(
     request: InitRequest,
-    seat: Option<&Path>,
+    waiting_node_dir: Option<&Path>,
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
-    print_note(NO_WAY_BACK);
-    let found = match seat {
+    print_note(NO_DOWNGRADE_NOTE);
+    let adoption = match waiting_node_dir {
         Some(dir) => founding_order::order(
             dir,
             &request,
-            connection.timeout.unwrap_or(FOUNDING_TIMEOUT),
+            connection.timeout.unwrap_or(WAITING_SEAT_TIMEOUT),
             |reason| print_note(&format!("waiting: {}", escape(reason.as_bytes()))),
         )
         .await
         .map_err(|error| Failure::node("cluster init", error))?,
         None => cluster::init(request.clone(), &connection.options()).await?,
     };
-    if found.was_done && (request.dead_after_millis, request.default_voters) != (0, 0) {
+    if adoption.was_done && (request.dead_after_millis, request.default_voters) != (0, 0) {
         print_note(
             "note: the directory exists, and keeps its settings: `multiraft cluster set` changes them",
         );
     }
-    print_adoption("cluster init", request.is_dry_run, &found, connection)
+    print_adoption("cluster init", request.is_dry_run, &adoption, connection)
 }
 
 pub(super) async fn adopt(
@@ -52,34 +52,34 @@ pub(super) async fn adopt(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     let directory = Directory::connect("cluster adopt", &connection.options()).await?;
-    print_note(NO_WAY_BACK);
-    let found = directory.adopt(request.clone()).await?;
-    print_adoption("cluster adopt", request.is_dry_run, &found, connection)
+    print_note(NO_DOWNGRADE_NOTE);
+    let adoption = directory.adopt(request.clone()).await?;
+    print_adoption("cluster adopt", request.is_dry_run, &adoption, connection)
 }
 
 /// Prints which nodes were enrolled, or would be. Obstacles make a dry run fail, as they would a real run.
 fn print_adoption(
     what: &'static str,
     is_dry_run: bool,
-    found: &AdoptResponse,
+    adoption: &AdoptResponse,
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
-    let nodes: Vec<u32> = found.nodes.iter().map(|node| node.node_id).collect();
-    let are = if nodes.len() == 1 { "is" } else { "are" };
-    let (nodes, count) = (nodes_phrase(&nodes), groups(found.groups as usize));
-    let text = match (found.was_done, is_dry_run) {
+    let nodes: Vec<u32> = adoption.nodes.iter().map(|node| node.node_id).collect();
+    let is_or_are = if nodes.len() == 1 { "is" } else { "are" };
+    let (nodes, group_count_text) = (nodes_phrase(&nodes), groups(adoption.groups as usize));
+    let text = match (adoption.was_done, is_dry_run) {
         // No nodes or groups are listed here, because the response to a repeated request omits the endpoint and the enrolled
         // groups.
         (true, _) => "the nodes are enrolled already".to_owned(),
-        (false, true) => format!("{nodes} would be enrolled, with {count}"),
-        (false, false) => format!("{nodes} {are} enrolled, with {count}"),
+        (false, true) => format!("{nodes} would be enrolled, with {group_count_text}"),
+        (false, false) => format!("{nodes} {is_or_are} enrolled, with {group_count_text}"),
     };
-    print_warnings(&found.conflicts);
-    print_response(what, connection.json, found, &text)?;
-    if found.obstacles.is_empty() {
+    print_warnings(&adoption.conflicts);
+    print_response(what, connection.json, adoption, &text)?;
+    if adoption.obstacles.is_empty() {
         return Ok(());
     }
-    let obstacles: Vec<String> = found
+    let obstacles: Vec<String> = adoption
         .obstacles
         .iter()
         .map(|obstacle| escape(obstacle.as_bytes()))

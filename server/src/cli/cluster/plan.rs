@@ -7,7 +7,7 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::group_label;
 
 use crate::cli::output::print_response;
-use crate::cli::record_text::{move_text, under_way};
+use crate::cli::record_text::{move_progress_text, move_text};
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
@@ -49,15 +49,15 @@ pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
         );
         return Err(Failure::Refused { what, message });
     }
-    let without = directory.nodes().filter(|node| {
+    let assumed_dead = directory.nodes().filter(|node| {
         args.without_node.contains(&node.node_id) || args.without_zone.contains(&node.zone)
     });
-    let without_nodes = without.map(|node| node.node_id).collect();
+    let without_nodes = assumed_dead.map(|node| node.node_id).collect();
     let plan = directory.plan(PlanRequest { without_nodes }).await?;
-    print_response(what, args.connection.json, &plan, &text(&plan))
+    print_response(what, args.connection.json, &plan, &plan_text(&plan))
 }
 
-fn text(plan: &PlanResponse) -> String {
+fn plan_text(plan: &PlanResponse) -> String {
     let PlanResponse {
         moves,
         steps,
@@ -66,17 +66,25 @@ fn text(plan: &PlanResponse) -> String {
     if moves.is_empty() && steps.is_empty() && blocked.is_empty() {
         return "The cluster is at rest: no group needs a move.".to_owned();
     }
-    let row = |step: &MoveState, state: String| {
+    let row = |replica_move: &MoveState, state: String| {
         [
-            group_label(step.group_id, &step.name),
-            move_text(step.r#move),
-            HumanBytes(step.bytes).to_string(),
+            group_label(replica_move.group_id, &replica_move.name),
+            move_text(replica_move.r#move),
+            HumanBytes(replica_move.bytes).to_string(),
             state,
         ]
     };
     let mut rows = table(&["group", "move", "size", "state"]);
-    rows.add_rows(moves.iter().map(|step| row(step, under_way(step))));
-    rows.add_rows(steps.iter().map(|step| row(step, "planned".to_owned())));
+    rows.add_rows(
+        moves
+            .iter()
+            .map(|replica_move| row(replica_move, move_progress_text(replica_move))),
+    );
+    rows.add_rows(
+        steps
+            .iter()
+            .map(|replica_move| row(replica_move, "planned".to_owned())),
+    );
     rows.add_rows(blocked.iter().map(blocked_row));
     let rows = fitted(rows, &["size"]);
     format!(

@@ -46,7 +46,7 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         );
         return print_changed(what, json, &changed, &text);
     }
-    consent::warn(&consent::retirement(&directory, &plan.lost).await?);
+    consent::warn(&consent::retirement_risks(&directory, &plan.lost).await?);
     let fields = json!({"survivors": plan.survivors, "lostNodes": plan.lost, "code": plan.code});
     let text = format!(
         "Plan for the directory, nothing is changed yet.\n\

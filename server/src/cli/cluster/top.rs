@@ -64,9 +64,9 @@ struct View {
 }
 
 pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
-    let first = fetch_view(&connection.options()).await?;
+    let first_view = fetch_view(&connection.options()).await?;
     if *once || connection.json || !stdout().is_terminal() {
-        return print_once(&first, connection);
+        return print_once(&first_view, connection);
     }
     let mut signals = StopSignals::new()?;
     execute!(
@@ -75,16 +75,16 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
         terminal::DisableLineWrap,
         cursor::Hide
     )?;
-    let showing = async {
-        draw(&Ok(first))?;
+    let refresh_loop = async {
+        draw(&Ok(first_view))?;
         loop {
             tokio::time::sleep(REFRESH_PERIOD).await;
             draw(&fetch_view(&connection.options()).await)?;
         }
     };
-    let ended = tokio::select! {
+    let outcome = tokio::select! {
         () = signals.recv() => Ok(()),
-        failed = showing => failed,
+        failed = refresh_loop => failed,
     };
     execute!(
         stdout(),
@@ -92,7 +92,7 @@ pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Fa
         terminal::EnableLineWrap,
         terminal::LeaveAlternateScreen
     )?;
-    ended
+    outcome
 }
 
 fn print_once(view: &View, connection: &ConnectionArgs) -> Result<(), Failure> {
@@ -173,7 +173,7 @@ fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
         lines.extend(directory::nodes(survey, &overview.nodes, width));
         lines.extend(directory::moves(survey));
     } else {
-        lines.push(node_head("", width));
+        lines.push(node_header("", width));
         lines.extend(overview.nodes.iter().map(|node| node_line(node, "", width)));
     }
     lines.extend(backup_line(&overview.nodes));
@@ -217,40 +217,43 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
 
 /// Returns the line with the backup's lag, or `None` if no responding node has a backup configured.
 fn backup_line(nodes: &[Node]) -> Option<String> {
-    let all = nodes
+    let backups = nodes
         .iter()
         .filter(|node| node.silence.is_empty())
         .flat_map(|node| &node.backup);
-    let seconds = all
+    let seconds = backups
         .clone()
         .map(|backup| backup.lag_millis.div_ceil(1000))
         .max()?;
-    let gaps: u64 = all.map(|backup| backup.gaps).sum();
+    let gaps: u64 = backups.map(|backup| backup.gaps).sum();
     Some(format!(
         "backup: {seconds} s behind; gaps since the nodes started: {gaps}"
     ))
 }
 
-fn node_head(columns: &str, width: usize) -> String {
-    let sizes = optional_sizes(["MEMORY", "LOG"], columns, width);
-    format!("NODE  {columns}STATE     GROUPS   LEADS    CPU{sizes}   DISK FREE  CERT")
+fn node_header(directory_columns: &str, width: usize) -> String {
+    let sizes = optional_sizes(["MEMORY", "LOG"], directory_columns, width);
+    format!("NODE  {directory_columns}STATE     GROUPS   LEADS    CPU{sizes}   DISK FREE  CERT")
 }
 
 /// Formats the memory and log columns. Returns an empty string if the terminal is too narrow for them.
-fn optional_sizes([memory, log]: [&str; 2], columns: &str, width: usize) -> String {
-    if NODE_LINE_WIDTH + columns.len() > width {
+fn optional_sizes([memory, log]: [&str; 2], directory_columns: &str, width: usize) -> String {
+    if NODE_LINE_WIDTH + directory_columns.len() > width {
         return String::new();
     }
     format!("{memory:>11}{log:>11}")
 }
 
-/// Formats a node's line. `columns` is inserted after the node's id.
-fn node_line(node: &Node, columns: &str, width: usize) -> String {
+/// Formats a node's line. `directory_columns` is inserted after the node's id.
+fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
     if !node.silence.is_empty() {
         return paint(
             Health::NoLeader,
             &clipped(
-                format!("{:>4}  {columns}no answer: {}", node.node_id, node.silence),
+                format!(
+                    "{:>4}  {directory_columns}no answer: {}",
+                    node.node_id, node.silence
+                ),
                 width,
             ),
         );
@@ -258,9 +261,9 @@ fn node_line(node: &Node, columns: &str, width: usize) -> String {
     let log = node.log.unwrap_or_default();
     let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
-    let sizes = optional_sizes([&memory, &file], columns, width);
+    let sizes = optional_sizes([&memory, &file], directory_columns, width);
     format!(
-        "{:>4}  {columns}{:<9}{:>7}{:>8}{:>6.0}%{sizes}{free:>12}  {}",
+        "{:>4}  {directory_columns}{:<9}{:>7}{:>8}{:>6.0}%{sizes}{free:>12}  {}",
         node.node_id,
         node.condition().as_str_name().to_lowercase(),
         node.groups,
@@ -272,18 +275,21 @@ fn node_line(node: &Node, columns: &str, width: usize) -> String {
 }
 
 fn map(groups: &[Health], width: usize) -> Vec<String> {
-    let each = groups.len().div_ceil(width * MAP_LINES).max(1);
+    let groups_per_cell = groups.len().div_ceil(width * MAP_LINES).max(1);
     let mut sorted = groups.to_vec();
     sorted.sort_unstable();
-    let counts = sorted.chunk_by(|a, b| a == b).rev().map(|same| {
-        let (sign, _, name) = HEALTH_STYLES[same[0] as usize];
-        paint(same[0], &format!("{sign} {} {name}", same.len()))
+    let counts = sorted.chunk_by(|a, b| a == b).rev().map(|equal_states| {
+        let (symbol, _, name) = HEALTH_STYLES[equal_states[0] as usize];
+        paint(
+            equal_states[0],
+            &format!("{symbol} {} {name}", equal_states.len()),
+        )
     });
-    let scale = match each {
+    let scale = match groups_per_cell {
         1 => String::new(),
-        _ => format!(", {each} per character"),
+        _ => format!(", {groups_per_cell} per character"),
     };
-    let head = format!(
+    let header = format!(
         "{} GROUPS{scale}  {}",
         groups.len(),
         counts.collect::<Vec<_>>().join("  ")
@@ -295,14 +301,14 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
             .map(|&worst| paint(worst, HEALTH_STYLES[worst as usize].0))
     };
     let lines = groups
-        .chunks(each * width)
-        .map(|line| line.chunks(each).filter_map(cell).collect());
-    std::iter::once(head).chain(lines).collect()
+        .chunks(groups_per_cell * width)
+        .map(|line| line.chunks(groups_per_cell).filter_map(cell).collect());
+    std::iter::once(header).chain(lines).collect()
 }
 
 fn activity(activity: &Activity, width: usize) -> Vec<String> {
     let series = activity.series.clone().unwrap_or_default();
-    let batching = durable_entries(&series)
+    let entries_per_fsync = durable_entries(&series)
         .iter()
         .zip(&series.syncs)
         .map(|(entries, syncs)| if *syncs > 0.0 { entries / syncs } else { 0.0 })
@@ -312,23 +318,23 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ("gets/s", series.gets),
         ("p50 ms", series.p50),
         ("p99 ms", series.p99),
-        ("entries/fsync", batching),
+        ("entries/fsync", entries_per_fsync),
     ];
     let mut lines = Vec::from(rows.map(|(name, values)| {
-        let shown = &values[..values.len().min(width - 26)];
-        let step = shown.iter().copied().fold(0.0, f32::max) / 8.0;
+        let visible_values = &values[..values.len().min(width - 26)];
+        let level_height = visible_values.iter().copied().fold(0.0, f32::max) / 8.0;
         let bar = |value: &f32| {
             "▁▂▃▄▅▆▇█"
                 .chars()
                 .zip(0_u8..)
-                .filter(|(_, level)| *value > step * f32::from(*level))
+                .filter(|(_, level)| *value > level_height * f32::from(*level))
                 .last()
                 .map_or(' ', |(bar, _)| bar)
         };
         format!(
             "{name:<14}{:>10.1}  {}",
             values.first().unwrap_or(&0.0),
-            shown.iter().rev().map(bar).collect::<String>()
+            visible_values.iter().rev().map(bar).collect::<String>()
         )
     }));
     let busiest = activity.busiest.iter().map(|load| {

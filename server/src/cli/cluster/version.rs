@@ -11,18 +11,21 @@ use crate::cli::{ConnectionArgs, Failure, escape, print_line, print_message};
 
 /// Prints the versions of all nodes that respond. Fails afterwards if any node did not respond.
 pub(super) async fn version(args: &ConnectionArgs) -> Result<(), Failure> {
-    let (nodes, silent) = all_statuses("cluster version", &args.options()).await?;
-    show(&nodes, args)?;
-    if silent.is_empty() {
+    let (nodes, unresponsive) = all_statuses("cluster version", &args.options()).await?;
+    print_versions(&nodes, args)?;
+    if unresponsive.is_empty() {
         return Ok(());
     }
     Err(Failure::Incomplete {
         what: "cluster version",
-        left: format!("the nodes {silent:?} did not answer"),
+        left: format!("the nodes {unresponsive:?} did not answer"),
     })
 }
 
-fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<(), Failure> {
+fn print_versions(
+    nodes: &BTreeMap<u32, StatusResponse>,
+    args: &ConnectionArgs,
+) -> Result<(), Failure> {
     let mut rows = table(&[
         "node",
         "version",
@@ -30,7 +33,7 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
         "command format",
         "groups at an older format",
     ]);
-    let (mut versions, mut waiting) = (BTreeSet::new(), 0);
+    let (mut versions, mut total_older_groups) = (BTreeSet::new(), 0);
     for (id, node) in nodes {
         // Nodes up to peer protocol 2.5 report neither their command format nor their protocol version.
         let format = node.command_format.max(1);
@@ -39,13 +42,13 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
         } else {
             &node.peer_protocol
         };
-        let older = node
+        let older_groups = node
             .groups
             .iter()
             .filter(|group| group.command_format.max(1) < format)
             .count();
         if args.json {
-            let line = json!({"nodeId": id, "version": node.version, "peerProtocol": protocol, "commandFormat": format, "olderGroups": older});
+            let line = json!({"nodeId": id, "version": node.version, "peerProtocol": protocol, "commandFormat": format, "olderGroups": older_groups});
             print_line(&line.to_string())?;
         }
         rows.add_row([
@@ -53,12 +56,12 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
             escape(node.version.as_bytes()),
             escape(protocol.as_bytes()),
             format.to_string(),
-            older.to_string(),
+            older_groups.to_string(),
         ]);
         versions.insert((&node.version, protocol, format));
-        waiting += older;
+        total_older_groups += older_groups;
     }
-    let verdict = match (versions.len(), waiting) {
+    let summary = match (versions.len(), total_older_groups) {
         _ if args.json => return Ok(()),
         (1, 0) => "These nodes have one version, and their groups use all its features.",
         (1, _) => {
@@ -66,5 +69,5 @@ fn show(nodes: &BTreeMap<u32, StatusResponse>, args: &ConnectionArgs) -> Result<
         }
         _ => "The versions are mixed. Each group uses the features that all its members have.",
     };
-    print_message(&format!("{}\n{verdict}", fitted(rows, &[])))
+    print_message(&format!("{}\n{summary}", fitted(rows, &[])))
 }

@@ -32,9 +32,9 @@ pub(super) async fn export(args: ExportArgs) -> Result<(), Failure> {
 pub(in crate::cli) async fn export_file(args: &ExportArgs) -> Result<Backup, Failure> {
     let destination = Destination {
         path: &args.file,
-        may_exist: args.force,
+        may_overwrite: args.force,
     };
-    destination.check_absent()?;
+    destination.check_may_write()?;
     let create = || partial_file(&args.file);
     match export::export(&args.group, &args.connection.options(), create).await {
         Ok((backup, partial)) => destination.finish(partial).await.map(|()| backup),
@@ -79,18 +79,19 @@ impl BumpArgs {
 }
 
 /// A function that prints the result once the imported group runs. It receives the start of the message, and appends details.
-pub(in crate::cli) type Announce = fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
+pub(in crate::cli) type PrintImportResult =
+    fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
 pub(in crate::cli) async fn import(
     args: ImportArgs,
     bump: BumpArgs,
-    announce: Announce,
+    print_import_result: PrintImportResult,
 ) -> Result<(), Failure> {
-    let imported = import_and_follow(args, bump.amount()?, announce).await;
+    let imported = import_and_follow(args, bump.amount()?, print_import_result).await;
     imported.map_err(Failure::loud)
 }
 
-pub(super) fn announce(
+pub(super) fn print_import_result(
     args: &ImportArgs,
     text: &str,
     response: &ImportResponse,
@@ -103,11 +104,11 @@ pub(super) fn announce(
 async fn import_and_follow(
     args: ImportArgs,
     bump_revision: u64,
-    announce: Announce,
+    print_import_result: PrintImportResult,
 ) -> Result<(), Failure> {
-    let new = NewGroup::connect(args.group.clone(), args.connection.options()).await?;
+    let new_group = NewGroup::connect(args.group.clone(), args.connection.options()).await?;
     let source = args.source.source()?;
-    let fill = async |importer: Importer, group_id, mut options: ImportOptions| {
+    let upload_snapshot = async |importer: Importer, group_id, mut options: ImportOptions| {
         options.bump_revision = bump_revision;
         upload(&importer, group_id, options, &args, &source).await
     };
@@ -115,9 +116,9 @@ async fn import_and_follow(
         Some(path) => input::name(path).display().to_string(),
         None => args.source.from.join(","),
     };
-    let (group, first) = (&args.group, new.client.endpoint());
-    let text = format!("group {group} runs at {first} with the state of {from}");
-    let on_started = |response: &ImportResponse| announce(&args, &text, response);
+    let (group, first_endpoint) = (&args.group, new_group.client.endpoint());
+    let text = format!("group {group} runs at {first_endpoint} with the state of {from}");
+    let on_started = |response: &ImportResponse| print_import_result(&args, &text, response);
     // Output errors are ignored: the import must continue even if standard output is closed.
     let on_joined = |node_id| {
         if !args.connection.json {
@@ -128,7 +129,7 @@ async fn import_and_follow(
     let following =
         async |target, leases, from| follow(&args, target, source.clone(), leases, from).await;
     let following = args.follow.then_some((user, following));
-    Box::pin(new.run(fill, on_started, on_joined, following)).await // the future is large
+    Box::pin(new_group.run(upload_snapshot, on_started, on_joined, following)).await // the future is large
 }
 
 /// Copies the source etcd's changes until a signal arrives and the group has caught up. A second signal aborts.
@@ -137,34 +138,34 @@ async fn follow(
     target: Target,
     source: Source,
     leases: Leases,
-    from: i64,
+    from_revision: i64,
 ) -> Result<(), Failure> {
     let mut signals = StopSignals::new().map_err(|error| Failure::node("import", error))?;
     let (group, json) = (&args.group, args.connection.json);
     let mut follower = Follower::new(target, group.clone(), source, leases).await?;
     if !json {
         // Output errors are ignored: the group needs the changes even if standard output is closed.
-        follower.on_progress = |at, behind| match behind {
-            0 => drop(print_line(&format!("revision {at}, nothing behind"))),
-            _ => drop(print_line(&format!("revision {at}, {behind} behind"))),
+        follower.on_progress = |revision, behind| match behind {
+            0 => drop(print_line(&format!("revision {revision}, nothing behind"))),
+            _ => drop(print_line(&format!("revision {revision}, {behind} behind"))),
         };
     }
     let stop = Arc::clone(&follower.stop);
-    let mut following = Box::pin(follower.follow(from));
+    let mut following = Box::pin(follower.follow(from_revision));
     let revision = loop {
         tokio::select! {
             () = signals.recv() => stop.notify_one(),
             revision = &mut following => break revision?,
         }
     };
-    let agreed = Backup {
+    let final_state = Backup {
         revision,
         ..Backup::default()
     };
     let text = format!(
         "the etcd and group {group} agree at revision {revision}: its clients can go to the group now"
     );
-    print_response("import", json, &agreed, &text)
+    print_response("import", json, &final_state, &text)
 }
 
 /// Starts a group on one node, with a snapshot from the file, or from the live etcd if no file is given.
@@ -191,7 +192,7 @@ fn warn_of_oversized(response: &ImportResponse) {
     if count == 0 {
         return;
     }
-    let more = if count > keys.len() as u64 {
+    let ellipsis = if count > keys.len() as u64 {
         ", ..."
     } else {
         ""
@@ -199,7 +200,7 @@ fn warn_of_oversized(response: &ImportResponse) {
     let keys: Vec<String> = keys.iter().map(|key| escape(key)).collect();
     let text = format!(
         "warning: values above the request limit of {} can be read, but not written again at that size. Keys with such \
-         a value ({count}): {}{more}",
+         a value ({count}): {}{ellipsis}",
         HumanBytes(MAX_REQUEST_BYTES as u64),
         keys.join(", ")
     );

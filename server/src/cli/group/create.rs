@@ -15,7 +15,7 @@ use multiraft_server_service::config::values::parse_group;
 use super::policy_args::PolicyArgs;
 use super::set::{await_port, set_port};
 use crate::cli::output::{print_message, print_note, print_response};
-use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
+use crate::cli::record_text::{group_title, lines, placement_text, print_changed, print_warnings};
 use crate::cli::{CreateArgs, Failure};
 
 /// Further flags of `group create`. They are separate, because a new field in the public [`CreateArgs`] would break its users.
@@ -39,12 +39,14 @@ pub(crate) struct CreateFlags {
 }
 
 pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), Failure> {
-    let mut seen = BTreeSet::new();
-    let all = std::iter::once(&args.group).chain(&flags.more);
-    let all: Vec<&GroupRef> = all.filter(|group| seen.insert(group.to_string())).collect();
+    let mut unique_names = BTreeSet::new();
+    let requested = std::iter::once(&args.group).chain(&flags.more);
+    let requested: Vec<&GroupRef> = requested
+        .filter(|group| unique_names.insert(group.to_string()))
+        .collect();
     let has_nodes = !(args.nodes.is_empty() && args.members.is_empty());
-    let is_by_hand = |group: &&GroupRef| has_nodes || matches!(group, GroupRef::Id(_));
-    if flags.zones.or(flags.policy.voters).is_some() && all.iter().any(is_by_hand) {
+    let is_placed_by_hand = |group: &&GroupRef| has_nodes || matches!(group, GroupRef::Id(_));
+    if flags.zones.or(flags.policy.voters).is_some() && requested.iter().any(is_placed_by_hand) {
         return Err(Failure::Usage {
             message: "--voters and --zones are for groups that the planner places: give names, without --nodes or --member".to_owned(),
         });
@@ -54,14 +56,14 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     let directory = match flags.zones {
         Some(_) => Some(Directory::connect("create", &options).await?),
         // Groups that are placed by hand and have no settings do not need a directory.
-        None if flags.policy.is_empty() && all.iter().all(is_by_hand) => {
+        None if flags.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
             Directory::if_any("create", &options).await
         }
         None => flags.policy.directory("create", &args.connection).await?,
     };
-    let (by_hand, planned): (Vec<_>, Vec<_>) = all
+    let (by_hand, planned): (Vec<_>, Vec<_>) = requested
         .into_iter()
-        .partition(|group| directory.is_none() || is_by_hand(group));
+        .partition(|group| directory.is_none() || is_placed_by_hand(group));
     // An output error, such as a closed pipe, is reported at the end, so that the remaining groups are still created.
     let mut output_error = None;
     let mut defer_output_error = |outcome| match outcome {
@@ -75,7 +77,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
         defer_output_error(create_planned(directory, &planned, &args, &flags).await)?;
     }
     for group in by_hand {
-        defer_output_error(create_manually(directory.as_ref(), group, &args, &flags).await)?;
+        defer_output_error(create_by_hand(directory.as_ref(), group, &args, &flags).await)?;
     }
     output_error.map_or(Ok(()), Err)
 }
@@ -107,7 +109,7 @@ async fn create_planned(
         "create",
         args.connection.json,
         &changed,
-        &lines(&changed.groups, runs_on),
+        &lines(&changed.groups, placement_text),
     )?;
     match flags.port {
         Some(port) => print_port(
@@ -118,7 +120,7 @@ async fn create_planned(
     }
 }
 
-async fn create_manually(
+async fn create_by_hand(
     directory: Option<&Directory>,
     group: &GroupRef,
     args: &CreateArgs,

@@ -173,12 +173,12 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     };
     let stage = |group: &GroupRecord, signed| stage(group, signed, urls, &args);
     let (group, generation) = request.run(args.signer()?, stage, publish).await?;
-    let mut oldest = group
+    let mut oldest_generation = group
         .policy
         .unwrap_or_default()
         .oldest_credential_generation;
     if args.revoke_older {
-        oldest = generation;
+        oldest_generation = generation;
         text.push(match generation {
             0 => format!(
                 "{} has only generation 0, which stays valid: --rotate issues the next one",
@@ -195,7 +195,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         print_unwrapped_note(&text.join("\n"));
         return Ok(());
     }
-    let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest, "files": files});
+    let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest_generation, "files": files});
     print_either(args.connection.json, &json, &text.join("\n"))
 }
 
@@ -206,11 +206,11 @@ fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
         );
     }
     let retention = group.policy.and_then(|policy| policy.retention);
-    let is_compacted = matches!(
+    let has_retention = matches!(
         retention,
         Some(Retention::RetentionMillis(1..) | Retention::RetentionRevisions(1..))
     );
-    if args.format == Some(Format::Kamaji) && !is_compacted {
+    if args.format == Some(Format::Kamaji) && !has_retention {
         print_note(&format!(
             "warning: Kamaji turns the API server's compaction off, and {} has no retention: run `multiraft group set {} --retention 5m`",
             group_title(group),
@@ -246,7 +246,7 @@ fn stage(
     };
     let rendered = args.format.unwrap_or_default().render(&bundle, &out);
     if args.is_to_stdout() {
-        return Ok(Staged::printing(&rendered, args.connection.json));
+        return Ok(Staged::for_stdout(&rendered, args.connection.json));
     }
     let existing = if args.force || args.rotate {
         Existing::Replace

@@ -9,7 +9,7 @@ use multiraft_server_client::{GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
 use crate::cli::output::{print_line, print_response};
-use crate::cli::record_text::{group_title, lines, print_changed, runs_on, time_until};
+use crate::cli::record_text::{group_title, lines, placement_text, print_changed, time_until};
 use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
 
 /// The arguments of `multiraft group undelete`.
@@ -47,7 +47,7 @@ pub(crate) struct DeleteFlags {
     #[arg(long)]
     now: bool,
     #[command(flatten)]
-    fence: ForceArgs,
+    force_flag: ForceArgs,
 }
 
 /// Deletes a group. A cluster with a directory (a metadata group) keeps the data for a day, unless `--now` is given.
@@ -58,19 +58,24 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
             "this deletes group {group} and all its data on all nodes: say so with --confirm {group}"
         )));
     }
-    let is_gone = format!("group {group} is gone");
+    let purged_text = format!("group {group} is gone");
     if let Some(directory) = Directory::find("delete", &options).await? {
         let request = DeleteGroupRequest {
             group: group.to_string(),
             is_immediate: flags.now,
-            is_forced: flags.fence.force,
+            is_forced: flags.force_flag.force,
         };
         let changed = directory.delete_group(request).await?;
-        let kept = changed
+        let retained = changed
             .groups
             .iter()
             .find(|record| record.state() == State::Deleted);
-        return print_changed("delete", json, &changed, &kept.map_or(is_gone, is_kept));
+        return print_changed(
+            "delete",
+            json,
+            &changed,
+            &retained.map_or(purged_text, retained_text),
+        );
     }
     let on_removed = |node_id| {
         if !json {
@@ -79,10 +84,10 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
         }
     };
     groups::delete(group, &options, on_removed).await?;
-    print_response("delete", json, &LeaveResponse {}, &is_gone)
+    print_response("delete", json, &LeaveResponse {}, &purged_text)
 }
 
-fn is_kept(group: &GroupRecord) -> String {
+fn retained_text(group: &GroupRecord) -> String {
     let (id, time) = (group.group_id, time_until(group.purge_at_millis));
     format!(
         "{} is deleted, and its data is kept for {time}\n  \
@@ -103,6 +108,6 @@ pub(super) async fn undelete(args: UndeleteArgs) -> Result<(), Failure> {
         "undelete",
         args.connection.json,
         &changed,
-        &lines(&changed.groups, runs_on),
+        &lines(&changed.groups, placement_text),
     )
 }

@@ -45,7 +45,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
         with_deleted: flags.deleted,
         with_purged: false,
     };
-    let mut listed = directory.list(request).await?;
+    let mut listing = directory.list(request).await?;
     let statuses = directory.statuses(&[]).await?;
     if directory.survey.leader == 0 {
         print_note("warning: the directory has no leader, so its records may be out of date");
@@ -55,15 +55,15 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
         let replica = replicas.remove(&record.group_id);
         (record, replica)
     };
-    let rows: Vec<Row> = listed.groups.drain(..).map(with_replica).collect();
+    let rows: Vec<Row> = listing.groups.drain(..).map(with_replica).collect();
     if args.connection.json {
-        let own = directory.client().status(&[]).await?;
-        return print_line(&json(own, &listed, &rows)?.to_string());
+        let endpoint_status = directory.client().status(&[]).await?;
+        return print_line(&json(endpoint_status, &listing, &rows)?.to_string());
     }
-    print_message(&text(&rows))
+    print_message(&table_text(&rows))
 }
 
-fn text(rows: &[Row]) -> String {
+fn table_text(rows: &[Row]) -> String {
     if rows.is_empty() {
         return NO_GROUPS.to_owned();
     }
@@ -110,16 +110,17 @@ fn state_text(record: &GroupRecord) -> String {
 /// The output includes all groups and nodes, and each group also has the fields of its record. A group without a replica on the
 /// endpoint has only those status fields that apply to the whole group.
 fn json(
-    mut own: StatusResponse,
-    listed: &ListGroupsResponse,
+    mut endpoint_status: StatusResponse,
+    listing: &ListGroupsResponse,
     rows: &[Row],
 ) -> Result<Value, Failure> {
-    let local = std::mem::take(&mut own.groups).into_iter();
-    let mut local: BTreeMap<u32, GroupStatus> =
-        local.map(|replica| (replica.group_id, replica)).collect();
+    let local_replicas = std::mem::take(&mut endpoint_status.groups).into_iter();
+    let mut local_replicas: BTreeMap<u32, GroupStatus> = local_replicas
+        .map(|replica| (replica.group_id, replica))
+        .collect();
     let mut groups = Vec::new();
     for (record, replica) in rows {
-        let remote = replica.map(|replica| GroupStatus {
+        let remote_replica = replica.map(|replica| GroupStatus {
             term: replica.term,
             leader_id: replica.leader_id,
             commit_index: replica.commit_index,
@@ -129,18 +130,21 @@ fn json(
             quota_bytes: replica.quota_bytes,
             ..GroupStatus::default()
         });
-        let replica = local
+        let replica = local_replicas
             .remove(&record.group_id)
-            .or(remote)
+            .or(remote_replica)
             .unwrap_or_default();
         groups.push(merged(&[
             json_line("list", &replica)?,
             json_line("list", record)?,
         ]));
     }
-    let mut all = merged(&[json_line("list", &own)?, json_line("list", listed)?]);
-    all["groups"] = groups.into();
-    Ok(all)
+    let mut output = merged(&[
+        json_line("list", &endpoint_status)?,
+        json_line("list", listing)?,
+    ]);
+    output["groups"] = groups.into();
+    Ok(output)
 }
 
 /// Merges two JSON objects into one.

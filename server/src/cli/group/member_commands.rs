@@ -19,14 +19,14 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
     let response = client
         .answer("promote", client.admin().promote_member(request))
         .await?;
-    let text = members_are(&args.group, &response.members);
+    let text = membership_text(&args.group, &response.members);
     print_response("promote", args.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
-    let risks = consent::removal(&client, group_id, Some(args.node)).await;
+    let risks = consent::removal_risks(&client, group_id, Some(args.node)).await;
     consent::ask("demote", &risks)?;
     let request = client.request(DemoteMemberRequest {
         group_id,
@@ -35,21 +35,21 @@ pub(in crate::cli) async fn demote(args: MemberArgs) -> Result<(), Failure> {
     let response = client
         .answer("demote", client.admin().demote_member(request))
         .await?;
-    let text = members_are(&args.group, &response.members);
+    let text = membership_text(&args.group, &response.members);
     print_response("demote", args.connection.json, &response, &text)
 }
 
 pub(in crate::cli) async fn remove(args: MemberArgs) -> Result<(), Failure> {
     let (client, group_id) =
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
-    let risks = consent::removal(&client, group_id, Some(args.node)).await;
+    let risks = consent::removal_risks(&client, group_id, Some(args.node)).await;
     consent::ask("remove", &risks)?;
     let response = client.remove_member("remove", group_id, args.node).await?;
-    let text = members_are(&args.group, &response.members);
+    let text = membership_text(&args.group, &response.members);
     print_response("remove", args.connection.json, &response, &text)
 }
 
-pub(in crate::cli) fn members_are(group: &GroupRef, members: &[MemberConfig]) -> String {
+pub(in crate::cli) fn membership_text(group: &GroupRef, members: &[MemberConfig]) -> String {
     format!("the members of group {group} are {}", members_text(members))
 }
 
@@ -83,7 +83,10 @@ pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     if !args.delete_group {
         groups::check_not_last(&client, group_id).await?;
     }
-    consent::ask("leave", &consent::removal(&client, group_id, None).await)?;
+    consent::ask(
+        "leave",
+        &consent::removal_risks(&client, group_id, None).await,
+    )?;
     let request = client.request(LeaveRequest { group_id });
     let response = client.answer("leave", client.node().leave(request)).await?;
     let text = format!("left group {}", args.group);

@@ -14,11 +14,11 @@ use multiraft_server_service::config::values::parse_group;
 
 use crate::cli::output::print_response;
 use crate::cli::progress::{WaitArgs, show_progress};
-use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, runs_on};
+use crate::cli::record_text::{group_title, lines, placement_text, print_changed, print_warnings};
 use crate::cli::{ConnectionArgs, Failure, consent};
 
 /// Upper bound for the concurrent calls of `group manage`. Each call waits until all nodes have its change.
-const CALLS_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CALLS: usize = 32;
 
 /// The arguments of `multiraft group move`.
 #[derive(Debug, Args)]
@@ -80,7 +80,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
         return Err(Failure::usage("--to names a node twice"));
     }
     let mut directory = Directory::connect("move", &args.connection.options()).await?;
-    let risks = consent::placement(&directory, &args.group, args.to.len(), &args.to).await?;
+    let risks = consent::placement_risks(&directory, &args.group, args.to.len(), &args.to).await?;
     consent::ask("move", &risks)?;
     let request = UpdateGroupRequest {
         group: args.group.to_string(),
@@ -100,7 +100,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
                 .wait_until_moved(group.group_id, &destination, progress)
                 .await?;
         }
-        lines(&changed.groups, runs_on)
+        lines(&changed.groups, placement_text)
     };
     print_response("move", args.connection.json, &changed, &text)
 }
@@ -123,12 +123,12 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
         ..UpdateGroupRequest::default()
     });
     let calls = stream::iter(requests).map(|request| directory.update_group(request));
-    let mut responses = calls.buffered(CALLS_AT_ONCE);
-    let (mut all, mut warnings) = (Changed::default(), BTreeSet::new());
+    let mut responses = calls.buffered(MAX_CONCURRENT_CALLS);
+    let (mut combined, mut warnings) = (Changed::default(), BTreeSet::new());
     while let Some(response) = responses.next().await {
         match response {
             Ok(changed) => {
-                all.groups.extend(changed.groups);
+                combined.groups.extend(changed.groups);
                 warnings.extend(changed.warnings);
             }
             Err(failure) if failure.is_node_specific() || groups.len() == 1 => {
@@ -137,15 +137,15 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
             Err(failure) => Failure::from(failure).report(),
         }
     }
-    all.warnings.extend(warnings);
-    let text = match all.groups.len() {
+    combined.warnings.extend(warnings);
+    let text = match combined.groups.len() {
         0 if groups.is_empty() => "no group is pinned".to_owned(),
-        _ => lines(&all.groups, |group| {
+        _ => lines(&combined.groups, |group| {
             format!("{} is managed by the planner", group_title(group))
         }),
     };
-    print_changed("manage", args.connection.json, &all, &text)?;
-    match groups.len().saturating_sub(all.groups.len()) {
+    print_changed("manage", args.connection.json, &combined, &text)?;
+    match groups.len().saturating_sub(combined.groups.len()) {
         0 => Ok(()),
         count => Err(Failure::Incomplete {
             what: "manage",

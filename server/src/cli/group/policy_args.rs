@@ -15,20 +15,20 @@ use crate::cli::{ConnectionArgs, Failure, print_note};
 /// The value of a setting: either specific to one group, or the word `default`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice<T> {
-    Own(T),
+    Specific(T),
     Default,
 }
 
 /// The value of `--retention`.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum History {
+enum RetentionArg {
     Millis(u64),
     Revisions(u64),
     /// A number without a unit. It counts revisions here, although etcd and `serve` read such a number as hours.
     WithoutUnit(u64),
 }
 
-impl History {
+impl RetentionArg {
     fn retention(self) -> Retention {
         match self {
             Self::Millis(millis) => Retention::RetentionMillis(millis),
@@ -60,7 +60,7 @@ pub(crate) struct PolicyArgs {
     /// A number without a unit counts revisions, and gets a warning.
     /// 0 keeps all history. With `default`, the nodes' --auto-compaction-retention applies.
     #[arg(long, value_name = "TIME|REVISIONS", value_parser = |text: &str| choice(text, parse_retention))]
-    retention: Option<Choice<History>>,
+    retention: Option<Choice<RetentionArg>>,
     /// A label for operators and their tools.
     ///
     /// Repeat the flag for each label. An empty value removes a label.
@@ -74,7 +74,7 @@ impl PolicyArgs {
     }
 
     pub(super) fn warn_of_missing_unit(&self) {
-        if let Some(Choice::Own(History::WithoutUnit(count @ 1..))) = self.retention {
+        if let Some(Choice::Specific(RetentionArg::WithoutUnit(count @ 1..))) = self.retention {
             print_note(&format!(
                 "warning: --retention {count} counts revisions, not hours: write {count}rev for revisions, or {count}h for hours"
             ));
@@ -101,14 +101,15 @@ impl PolicyArgs {
             if port == 0 {
                 Choice::Default
             } else {
-                Choice::Own(port)
+                Choice::Specific(port)
             }
         });
         let policy = Policy {
-            quota_bytes: own(self.quota, Setting::Quota, &mut unset),
-            rate: own(self.rate, Setting::Rate, &mut unset),
-            retention: own(self.retention, Setting::Retention, &mut unset).map(History::retention),
-            port: own(port, Setting::Port, &mut unset)
+            quota_bytes: specific_value(self.quota, Setting::Quota, &mut unset),
+            rate: specific_value(self.rate, Setting::Rate, &mut unset),
+            retention: specific_value(self.retention, Setting::Retention, &mut unset)
+                .map(RetentionArg::retention),
+            port: specific_value(port, Setting::Port, &mut unset)
                 .unwrap_or_default()
                 .into(),
             ..Policy::default()
@@ -125,9 +126,13 @@ impl PolicyArgs {
 }
 
 /// Returns the group-specific value, if one was given. For `default`, adds the setting to `unset` instead.
-fn own<T>(choice: Option<Choice<T>>, setting: Setting, unset: &mut Vec<i32>) -> Option<T> {
+fn specific_value<T>(
+    choice: Option<Choice<T>>,
+    setting: Setting,
+    unset: &mut Vec<i32>,
+) -> Option<T> {
     match choice? {
-        Choice::Own(value) => Some(value),
+        Choice::Specific(value) => Some(value),
         Choice::Default => {
             unset.push(setting.into());
             None
@@ -140,7 +145,7 @@ fn choice<T>(text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Choice<
     if text.eq_ignore_ascii_case("default") {
         return Ok(Choice::Default);
     }
-    parse(text).map(Choice::Own)
+    parse(text).map(Choice::Specific)
 }
 
 fn parse_quota(text: &str) -> Result<u64, String> {
@@ -156,15 +161,15 @@ fn parse_rate(text: &str) -> Result<u32, String> {
         .map_err(|_| "write a whole number, as in 500, or default")?)
 }
 
-fn parse_retention(text: &str) -> Result<History, String> {
-    let history = if let Some(count) = text.to_ascii_lowercase().strip_suffix("rev") {
-        count.trim_end().parse().ok().map(History::Revisions)
+fn parse_retention(text: &str) -> Result<RetentionArg, String> {
+    let retention = if let Some(count) = text.to_ascii_lowercase().strip_suffix("rev") {
+        count.trim_end().parse().ok().map(RetentionArg::Revisions)
     } else if let Ok(count) = text.parse() {
-        Some(History::WithoutUnit(count))
+        Some(RetentionArg::WithoutUnit(count))
     } else {
-        parse_millis(text).ok().map(History::Millis)
+        parse_millis(text).ok().map(RetentionArg::Millis)
     };
-    Ok(history.ok_or(
+    Ok(retention.ok_or(
         "write a duration, as in 8h, revisions, as in 1000rev, 0 for all history, or default",
     )?)
 }

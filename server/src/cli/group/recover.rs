@@ -43,7 +43,7 @@ fn plan_text(plan: &Plan) -> String {
         )
     };
     let survivors: String = plan.survivors.iter().map(replica).collect();
-    let (node, best) = &plan.survivors[plan.best];
+    let (node, new_leader_replica) = &plan.survivors[plan.best];
     format!(
         "Plan for group {}, nothing is changed yet.\n{survivors}\
          Node {node} goes on with its log up to entry {} and leads; the other survivors follow it.\n\
@@ -52,7 +52,7 @@ fn plan_text(plan: &Plan) -> String {
          ! A REMOVED NODE THAT STARTS AGAIN WITH ITS OLD DATA CAN FORM A SECOND GROUP: destroy its data.\n\
          To do it, repeat the command with --confirm {}",
         plan.group,
-        best.last_index,
+        new_leader_replica.last_index,
         nodes_text(&plan.lost),
         plan.code(),
     )

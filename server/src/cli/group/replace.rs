@@ -12,7 +12,7 @@ use multiraft_server_service::config::values::parse_group;
 use super::backup_commands::{BumpArgs, upload};
 use crate::cli::parsers::check_confirmed;
 use crate::cli::progress::show_progress;
-use crate::cli::record_text::{lines, print_changed, runs_on};
+use crate::cli::record_text::{lines, placement_text, print_changed};
 use crate::cli::{Failure, ImportArgs};
 
 /// The flags of `group import` for a replacement.
@@ -44,23 +44,23 @@ pub(super) async fn replace(
     check_confirmed(group, flags.confirm.as_ref())?;
     let (bump_revision, source) = (bump.amount()?.max(REVISION_GAP), args.source.source()?);
     let mut directory = Directory::connect("import", &args.connection.options()).await?;
-    let (old, _) = directory.group(group).await?;
+    let (old_group, _) = directory.group(group).await?;
     let takeover = Takeover {
-        target: Target::Live(old.clone()),
+        target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
     let options = takeover.options(&directory, bump_revision, 0).await?;
     let importer = Importer::at(directory.client().clone()).await?;
-    let fill = |id| upload(&importer, id, options, &args, &source);
+    let upload_snapshot = |id| upload(&importer, id, options, &args, &source);
     let progress = show_progress(format!("the import of group {group}"));
     let changed = takeover
-        .run(&mut directory, importer.node(), fill, progress)
+        .run(&mut directory, importer.node(), upload_snapshot, progress)
         .await?;
     let first_revision = changed.groups.first().map_or(0, |new| new.first_revision);
     let text = format!(
         "{}\nIt has replaced group {}, at revision {first_revision}. etcd's users and `auth enable` are those of the snapshot",
-        lines(&changed.groups, runs_on),
-        old.group_id
+        lines(&changed.groups, placement_text),
+        old_group.group_id
     );
     print_changed("import", args.connection.json, &changed, &text)
 }

@@ -65,14 +65,15 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     };
     let request = policy.update(&group, port);
     if request.voters != 0 {
-        let risks = consent::placement(&directory, &group, request.voters as usize, &[]).await?;
+        let risks =
+            consent::placement_risks(&directory, &group, request.voters as usize, &[]).await?;
         consent::ask("set", &risks)?;
     }
     let changed = directory.update_group(request).await?;
     print_warnings(&changed.warnings);
     let mut text = Vec::new();
     if !policy.is_empty() {
-        text.push(lines(&changed.groups, has_settings));
+        text.push(lines(&changed.groups, settings_text));
     }
     if let Some(port) = port {
         text.push(await_port(&group, port, &connection).await?);
@@ -80,9 +81,9 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     print_response("set", connection.json, &changed, &text.join("\n"))
 }
 
-fn has_settings(group: &GroupRecord) -> String {
-    let all = [vec![format!("voters {}", group.voters)], settings(group)];
-    format!("{}: {}", group_title(group), all.concat().join(", "))
+fn settings_text(group: &GroupRecord) -> String {
+    let parts = [vec![format!("voters {}", group.voters)], settings(group)];
+    format!("{}: {}", group_title(group), parts.concat().join(", "))
 }
 
 /// Sets a group's port in a cluster without a directory. Returns a message with the addresses that serve the port.
@@ -91,7 +92,7 @@ pub(super) async fn set_port(
     port: u16,
     connection: &ConnectionArgs,
 ) -> Result<String, Failure> {
-    served_at(
+    port_message(
         group,
         port,
         &groups::set_port(group, port, &connection.options()).await?,
@@ -106,7 +107,7 @@ pub(super) async fn await_port(
 ) -> Result<String, Failure> {
     let options = connection.options();
     let (client, group_id) = Client::connect_to_replica(&options, group).await?;
-    served_at(
+    port_message(
         group,
         port,
         &groups::port_addresses(&client, group_id, port, &options).await?,
@@ -114,7 +115,7 @@ pub(super) async fn await_port(
 }
 
 /// Formats the message about a group's port. Fails if no node serves the port, although the group keeps the setting.
-fn served_at(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String, Failure> {
+fn port_message(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String, Failure> {
     if port == 0 {
         return Ok(format!("group {group} has no port of its own"));
     }
@@ -130,20 +131,25 @@ fn served_at(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String
     ))
 }
 
-pub(super) async fn rename(args: RenameArgs, fence: ForceArgs) -> Result<(), Failure> {
+pub(super) async fn rename(args: RenameArgs, force_flag: ForceArgs) -> Result<(), Failure> {
     let (options, json) = (args.connection.options(), args.connection.json);
-    let is_called = |group_id: u32| format!("group {group_id} is called {}", args.name);
+    let renamed_text = |group_id: u32| format!("group {group_id} is called {}", args.name);
     let Some(directory) = Directory::find("rename", &options).await? else {
         let group_id = groups::rename(&args.group, &args.name, &options).await?;
-        return print_response("rename", json, &NameGroupResponse {}, &is_called(group_id));
+        return print_response(
+            "rename",
+            json,
+            &NameGroupResponse {},
+            &renamed_text(group_id),
+        );
     };
     let request = UpdateGroupRequest {
         group: args.group.to_string(),
         name: Some(args.name.clone()),
-        is_forced: fence.force,
+        is_forced: force_flag.force,
         ..UpdateGroupRequest::default()
     };
     let changed = directory.update_group(request).await?;
-    let text = lines(&changed.groups, |group| is_called(group.group_id));
+    let text = lines(&changed.groups, |group| renamed_text(group.group_id));
     print_changed("rename", json, &changed, &text)
 }

@@ -22,9 +22,9 @@ use crate::cli::{
 use crate::key_client::{KeyClient, revision_request};
 
 /// Upper bound for a value from standard input. It exceeds every node's limit, so that the node reports its actual limit.
-const INPUT_BYTES: u64 = 64 << 20;
+const MAX_INPUT_BYTES: u64 = 64 << 20;
 /// In etcd's API, this range end means "no upper bound". As both key and range end, it selects all keys.
-pub(super) const NO_LIMIT: &[u8] = b"\0";
+pub(super) const NO_UPPER_BOUND: &[u8] = b"\0";
 
 pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
@@ -35,7 +35,7 @@ pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
 /// That is the prefix without its trailing 0xff bytes, and with its last remaining byte incremented.
 fn prefix_end(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
-        return Bytes::from_static(NO_LIMIT);
+        return Bytes::from_static(NO_UPPER_BOUND);
     };
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -47,7 +47,7 @@ pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (
         if prefix.is_empty() {
-            Bytes::from_static(NO_LIMIT)
+            Bytes::from_static(NO_UPPER_BOUND)
         } else {
             prefix
         },
@@ -63,9 +63,9 @@ fn read_value() -> Result<Bytes, Failure> {
         return Err(Failure::usage(message));
     }
     let mut value = Vec::new();
-    let read = input.take(INPUT_BYTES + 1).read_to_end(&mut value);
+    let read = input.take(MAX_INPUT_BYTES + 1).read_to_end(&mut value);
     read.map_err(|source| Failure::file("standard input".as_ref(), source))?;
-    if value.len() as u64 > INPUT_BYTES {
+    if value.len() as u64 > MAX_INPUT_BYTES {
         return Err(Failure::usage("put: the value is longer than 64 MiB"));
     }
     // Empty input most likely means that a script has omitted the value by mistake.
@@ -96,15 +96,15 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
 
 pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     let request = range_request(&args);
-    let (key, is_one) = (request.key.clone(), request.range_end.is_empty());
+    let (key, is_single_key) = (request.key.clone(), request.range_end.is_empty());
     let response = read("get", &args.keys, request).await?;
-    if !is_one || args.keys.connection.json || args.count_only || args.keys_only {
+    if !is_single_key || args.keys.connection.json || args.count_only || args.keys_only {
         print_range(&args, &response)?;
     } else if let Some(kv) = response.kvs.first() {
         print_value(&kv.value)?;
     }
-    let is_counted = args.count_only && !args.keys.connection.json;
-    if is_one && response.count == 0 && !is_counted {
+    let prints_only_count = args.count_only && !args.keys.connection.json;
+    if is_single_key && response.count == 0 && !prints_only_count {
         return Err(Failure::NoSuchKey {
             key: escape(&key),
             group: args.keys.group,
@@ -114,7 +114,7 @@ pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
 }
 
 pub(in crate::cli) fn range_request(args: &GetArgs) -> RangeRequest {
-    let (key, range_end) = range_of(args.key.clone(), args.end.clone(), args.prefix);
+    let (key, range_end) = optional_key_range(args.key.clone(), args.end.clone(), args.prefix);
     RangeRequest {
         key,
         range_end,
@@ -148,7 +148,7 @@ pub(in crate::cli) async fn read(
 }
 
 pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
-    let (key, range_end) = del_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
+    let (key, range_end) = key_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
     let mut keys = connect(&args.keys).await?;
     let request = DeleteRangeRequest {
         key,
@@ -161,19 +161,23 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
 }
 
 /// Returns the key and the range end for `get` and `watch`. Without a key, the range begins at the first key.
-fn range_of(key: Option<OsString>, end: Option<OsString>, prefix: bool) -> (Bytes, Bytes) {
+fn optional_key_range(
+    key: Option<OsString>,
+    end: Option<OsString>,
+    prefix: bool,
+) -> (Bytes, Bytes) {
     match key {
         Some(key) if !key.is_empty() || prefix => {
-            del_range(bytes_of(key), end.map(bytes_of), prefix)
+            key_range(bytes_of(key), end.map(bytes_of), prefix)
         }
         Some(_) | None => {
-            let all = Bytes::from_static(NO_LIMIT);
-            (all.clone(), end.map_or(all, bytes_of))
+            let unbounded = Bytes::from_static(NO_UPPER_BOUND);
+            (unbounded.clone(), end.map_or(unbounded, bytes_of))
         }
     }
 }
 
-fn del_range(key: Bytes, end: Option<Bytes>, prefix: bool) -> (Bytes, Bytes) {
+fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool) -> (Bytes, Bytes) {
     if prefix {
         prefix_range(key)
     } else {
@@ -195,7 +199,7 @@ fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
 
 /// Prints changes until the node ends the stream. Fails if the watch is cancelled, as when its start revision is compacted.
 pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
-    let (key, range_end) = range_of(args.key, args.end, args.prefix);
+    let (key, range_end) = optional_key_range(args.key, args.end, args.prefix);
     let mut keys = connect(&args.keys).await?;
     let create = WatchCreateRequest {
         key,
@@ -208,7 +212,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     };
     // The request stream stays open, because the node ends a watch when the client closes that stream.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    keys.find_serving("watch").await?;
+    keys.find_serving_endpoint("watch").await?;
     let (client, mut request) = (&keys.client, keys.request(requests));
     request.metadata_mut().remove("grpc-timeout"); // a watch has no deadline
     let mut watch = client.watch();
@@ -232,11 +236,13 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
             return Err(Failure::Refused {
                 what: "watch",
                 message: match response.compact_revision {
-                    first if first == 0 || !response.cancel_reason.is_empty() => {
+                    oldest_revision
+                        if oldest_revision == 0 || !response.cancel_reason.is_empty() =>
+                    {
                         response.cancel_reason
                     }
-                    first => format!(
-                        "the history before revision {first} is gone: watch from there with --rev {first}"
+                    oldest_revision => format!(
+                        "the history before revision {oldest_revision} is gone: watch from there with --rev {oldest_revision}"
                     ),
                 },
             });
@@ -288,10 +294,10 @@ mod tests {
     fn del_without_an_end_is_one_key() {
         let key = Bytes::from_static(b"a");
         assert_eq!(
-            del_range(key.clone(), None, false),
+            key_range(key.clone(), None, false),
             (key.clone(), Bytes::new())
         );
         let end = Bytes::from_static(b"b");
-        assert_eq!(del_range(key.clone(), Some(end.clone()), false), (key, end));
+        assert_eq!(key_range(key.clone(), Some(end.clone()), false), (key, end));
     }
 }

@@ -16,10 +16,10 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
         failure: args.failure,
     };
     let response = keys.write("txn", request, KvClient::txn).await?;
-    let held = if response.succeeded { "then" } else { "else" };
+    let branch = if response.succeeded { "then" } else { "else" };
     let revision = response.header.map_or(0, |header| header.revision);
-    let mut text = vec![format!("{held}, revision {revision}")];
-    text.extend(response.responses.iter().flat_map(lines));
+    let mut text = vec![format!("{branch}, revision {revision}")];
+    text.extend(response.responses.iter().flat_map(result_lines));
     print_data(
         "txn",
         args.keys.connection.json,
@@ -29,7 +29,7 @@ pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
 }
 
 /// Returns the output lines for the result of one request in the transaction.
-fn lines(response: &ResponseOp) -> Vec<String> {
+fn result_lines(response: &ResponseOp) -> Vec<String> {
     match &response.response {
         Some(Response::ResponseRange(range)) => range.kvs.iter().map(key_and_value).collect(),
         Some(Response::ResponseDeleteRange(deletion)) => {

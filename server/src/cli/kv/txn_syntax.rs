@@ -14,7 +14,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
 };
 
-use super::kv_commands::{NO_LIMIT, prefix_range};
+use super::kv_commands::{NO_UPPER_BOUND, prefix_range};
 use super::quoting::split_quoted;
 use crate::cli::{escape, print_note};
 
@@ -33,12 +33,12 @@ const RANGE_FORM: &str =
 
 /// Parses a comparison such as `version(owner) = 0`, and prints a note if it is ambiguous.
 pub(super) fn parse_compare(text: &str) -> Result<Compare, String> {
-    read_compare(text).map(|reading| reading.announce(text))
+    read_compare(text).map(|parsed| parsed.print_note_and_take(text))
 }
 
 /// Parses a request such as `put owner me`, and prints a note if it is ambiguous.
 pub(super) fn parse_request(text: &str) -> Result<RequestOp, String> {
-    let request = Some(read_request(text)?.announce(text));
+    let request = Some(read_request(text)?.print_note_and_take(text));
     Ok(RequestOp { request })
 }
 
@@ -51,7 +51,7 @@ struct Parsed<T> {
 }
 
 impl<T> Parsed<T> {
-    fn announce(self, text: &str) -> T {
+    fn print_note_and_take(self, text: &str) -> T {
         if let Some(note) = self.note {
             print_note(&format!("note: `{text}` {note}"));
         }
@@ -93,7 +93,7 @@ impl Word {
     }
 }
 
-fn shown(bytes: &[u8]) -> String {
+fn in_backticks(bytes: &[u8]) -> String {
     format!("`{}`", escape(bytes))
 }
 
@@ -102,8 +102,8 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let (key, rest) = split_compared_key(rest).ok_or(COMPARISON_FORM)?;
     let split =
         |operator: &'static str| Some((operator, rest.trim_start().strip_prefix(operator)?));
-    let found = OPERATORS.into_iter().find_map(split);
-    let (operator, operand) = found.ok_or(COMPARISON_FORM)?;
+    let operator_and_operand = OPERATORS.into_iter().find_map(split);
+    let (operator, operand) = operator_and_operand.ok_or(COMPARISON_FORM)?;
     let (name, operand) = (name.trim(), Word::whole(operand.trim(), COMPARISON_QUOTES));
     let target = target_named(name)?;
     let (union, operand_text) = read_operand(target, operator, &operand)?;
@@ -113,14 +113,14 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
         key.is_ambiguous || operand.is_ambiguous || is_new_operator
     } else {
         // Earlier releases accepted only a bare decimal number. etcdctl prints lease ids in hexadecimal.
-        let decimal = number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
+        let decimal = parse_number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
         let may_be_hexadecimal = |id: i64| target == CompareTarget::Lease && id.unsigned_abs() > 9;
         decimal.is_some_and(|id| key.is_ambiguous || may_be_hexadecimal(id))
     };
     let is_short_name = matches!(name, "val" | "ver" | "c" | "m");
     let note = format!(
         "compares the key {} by `{operator}` with {operand_text}",
-        shown(&key.bytes)
+        in_backticks(&key.bytes)
     );
     let result = match operator {
         "!=" => CompareResult::NotEqual,
@@ -147,9 +147,9 @@ fn split_compared_key(text: &str) -> Option<(Word, &str)> {
     {
         return Some((Word::quoted(key), rest));
     }
-    let (spaced, rest) = text.split_once(')')?;
-    let mut key = Word::literal(spaced.trim(), COMPARISON_QUOTES);
-    key.is_ambiguous |= spaced.trim() != spaced;
+    let (untrimmed, rest) = text.split_once(')')?;
+    let mut key = Word::literal(untrimmed.trim(), COMPARISON_QUOTES);
+    key.is_ambiguous |= untrimmed.trim() != untrimmed;
     Some((key, rest))
 }
 
@@ -181,21 +181,24 @@ fn read_operand(
         CompareTarget::Mod => TargetUnion::ModRevision,
         CompareTarget::Lease => TargetUnion::Lease,
     };
-    let given = match target {
-        CompareTarget::Lease if operand.is_quoted => number(operand, 16),
-        CompareTarget::Lease => number(operand, 10).or_else(|| number(operand, 16)),
-        _ => number(operand, 10),
+    let typed_number = match target {
+        CompareTarget::Lease if operand.is_quoted => parse_number(operand, 16),
+        CompareTarget::Lease => parse_number(operand, 10).or_else(|| parse_number(operand, 16)),
+        _ => parse_number(operand, 10),
     };
-    let given = given.ok_or_else(|| format!("{} is no number", shown(&operand.bytes)))?;
+    let typed_number =
+        typed_number.ok_or_else(|| format!("{} is no number", in_backticks(&operand.bytes)))?;
     let bound = match operator {
-        "<=" => given.checked_add(1),
-        ">=" => given.checked_sub(1),
-        _ => Some(given),
+        "<=" => typed_number.checked_add(1),
+        ">=" => typed_number.checked_sub(1),
+        _ => Some(typed_number),
     };
-    let bound = bound.ok_or_else(|| format!("every number is {operator} {given}"))?;
+    let bound = bound.ok_or_else(|| format!("every number is {operator} {typed_number}"))?;
     let text = match target {
-        CompareTarget::Lease => format!("the decimal id {given}; a quoted id is hexadecimal"),
-        _ => given.to_string(),
+        CompareTarget::Lease => {
+            format!("the decimal id {typed_number}; a quoted id is hexadecimal")
+        }
+        _ => typed_number.to_string(),
     };
     Ok((union(bound), text))
 }
@@ -212,10 +215,10 @@ fn read_value_operand(operator: &str, value: &Bytes) -> Result<(TargetUnion, Str
         }
         _ => value.clone(),
     };
-    Ok((TargetUnion::Value(bound), shown(value)))
+    Ok((TargetUnion::Value(bound), in_backticks(value)))
 }
 
-fn number(word: &Word, radix: u32) -> Option<i64> {
+fn parse_number(word: &Word, radix: u32) -> Option<i64> {
     i64::from_str_radix(std::str::from_utf8(&word.bytes).ok()?, radix).ok()
 }
 
@@ -264,8 +267,8 @@ fn read_put(text: &str) -> Result<Parsed<Request>, String> {
     let has_flag = text.split_whitespace().any(is_flag);
     let note = format!(
         "sets the key {} to {}",
-        shown(&key.bytes),
-        shown(&value.bytes)
+        in_backticks(&key.bytes),
+        in_backticks(&value.bytes)
     );
     Ok(Parsed {
         note: (key.is_ambiguous || value.is_ambiguous || has_flag).then_some(note),
@@ -291,7 +294,7 @@ fn read_range(
         _ => split_quoted_word(text).unwrap_or_else(|| (Word::whole(text, REQUEST_QUOTES), "")),
     };
     let is_ambiguous = key.is_ambiguous || text.contains(char::is_whitespace);
-    let first = shown(&key.bytes);
+    let first = in_backticks(&key.bytes);
     let ((key, end), keys) = match after.trim_start() {
         "" => ((key.bytes, Bytes::new()), format!("the one key {first}")),
         "--prefix" => (
@@ -299,10 +302,10 @@ fn read_range(
             format!("all keys that start with {first}"),
         ),
         "--from-key" => {
-            let all = Bytes::from_static(NO_LIMIT);
+            let unbounded = Bytes::from_static(NO_UPPER_BOUND);
             let key = Some(key.bytes).filter(|key| !key.is_empty());
             (
-                (key.unwrap_or_else(|| all.clone()), all),
+                (key.unwrap_or_else(|| unbounded.clone()), unbounded),
                 format!("all keys from {first} on"),
             )
         }
@@ -312,7 +315,7 @@ fn read_range(
             if !end.is_quoted && (end.is_ambiguous || !is_one_word) {
                 return Err(RANGE_FORM.to_owned());
             }
-            let keys = format!("the keys from {first} up to {}", shown(&end.bytes));
+            let keys = format!("the keys from {first} up to {}", in_backticks(&end.bytes));
             ((key.bytes, end.bytes), keys)
         }
     };

@@ -13,7 +13,7 @@ use multiraft_server_client::text::{groups, nodes_phrase};
 use multiraft_server_client::{Survey, groups};
 
 use super::node_args::{Decommission, NodeModeArgs};
-use crate::cli::group::member_commands::members_are;
+use crate::cli::group::member_commands::membership_text;
 use crate::cli::output::{print_line, print_note, print_response};
 use crate::cli::progress::show_progress;
 use crate::cli::record_text::{mode_text, print_changed, print_warnings, time_text};
@@ -28,7 +28,7 @@ pub(super) async fn set_mode(
 ) -> Result<(), Failure> {
     let directory = Directory::connect(what, &args.connection.options()).await?;
     if mode == Wish::Retired {
-        let risks = consent::retirement(&directory, &[args.node()]).await?;
+        let risks = consent::retirement_risks(&directory, &[args.node()]).await?;
         consent::ask(what, &risks)?;
     }
     let request = UpdateNodeRequest {
@@ -67,7 +67,10 @@ pub(in crate::cli) async fn decommission(
         ..Changed::default()
     };
     if changed.nodes.is_empty() {
-        consent::ask(what, &consent::lost_zone(&directory, args.node()).await?)?;
+        consent::ask(
+            what,
+            &consent::zone_loss_risks(&directory, args.node()).await?,
+        )?;
         let request = UpdateNodeRequest {
             node_id: args.node(),
             wish: Wish::Leaving.into(),
@@ -87,15 +90,15 @@ pub(in crate::cli) async fn decommission(
 async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<(), Failure> {
     let mut output_error = None; // a closed pipe does not stop the removals
     let on_removed = |group_id: u32, response: RemoveMemberResponse| {
-        let text = members_are(&group_id.into(), &response.members);
+        let text = membership_text(&group_id.into(), &response.members);
         let printed = print_response("decommission", connection.json, &response, &text);
         output_error = output_error.take().or(printed.err());
     };
-    let quiet = connection.options().quiet();
-    if let Ok(mut asked) = Survey::of(&quiet).await {
-        groups::ask_peers(&mut asked, node, &quiet).await;
-        let replicas = asked.statuses.iter().flat_map(|status| &status.groups);
-        let risks = replicas.filter_map(|group| consent::lost_vote(group, node));
+    let options_without_warnings = connection.options().quiet();
+    if let Ok(mut survey) = Survey::of(&options_without_warnings).await {
+        groups::ask_peers(&mut survey, node, &options_without_warnings).await;
+        let replicas = survey.statuses.iter().flat_map(|status| &status.groups);
+        let risks = replicas.filter_map(|group| consent::voter_loss_risk(group, node));
         consent::ask("decommission", &risks.collect())?;
     }
     let outcome = groups::decommission(node, &connection.options(), on_removed).await?;
@@ -113,10 +116,11 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let mut admin = client.admin();
     let response = admin.drain(client.request(DrainRequest {}));
     let response = client.answer("drain", response).await?;
-    let kept = response.kept.iter();
-    let kept = kept.map(|k| format!("\nstill leads group {}: {}", k.group_id, k.reason));
-    let kept: String = kept.collect();
-    let text = format!("handed over {}{kept}", groups(response.moved as usize));
+    let still_led = response.kept.iter();
+    let still_led =
+        still_led.map(|group| format!("\nstill leads group {}: {}", group.group_id, group.reason));
+    let still_led: String = still_led.collect();
+    let text = format!("handed over {}{still_led}", groups(response.moved as usize));
     print_response("drain", args.node.connection.json, &response, &text)?;
     match response.kept.len() {
         0 => Ok(()),

@@ -73,20 +73,23 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    fn wants(&self, event: &Event) -> bool {
+    fn matches_filters(&self, event: &Event) -> bool {
         let text = describe(event);
         let is_kind = |kind: &String| kind.replace('_', "").eq_ignore_ascii_case(text.kind);
-        let is_named = self.kinds.iter().any(is_kind);
-        let is_in_group = match text.group() {
-            Some(of) => self.groups.iter().any(|group| group.to_string() == of),
-            None => is_named,
+        let is_selected_kind = self.kinds.iter().any(is_kind);
+        let passes_group_filter = match text.group() {
+            Some(group_id) => self
+                .groups
+                .iter()
+                .any(|group| group.to_string() == group_id),
+            None => is_selected_kind,
         };
         let is_recent = |since: &Timestamp| {
-            let at = event.timestamp.unwrap_or_default();
-            (at.seconds, at.nanos) >= (since.seconds, since.nanos)
+            let time = event.timestamp.unwrap_or_default();
+            (time.seconds, time.nanos) >= (since.seconds, since.nanos)
         };
-        (self.kinds.is_empty() || is_named)
-            && (self.groups.is_empty() || is_in_group)
+        (self.kinds.is_empty() || is_selected_kind)
+            && (self.groups.is_empty() || passes_group_filter)
             && self.since.as_ref().is_none_or(is_recent)
     }
 }
@@ -102,9 +105,9 @@ pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
-    let wrong = "write a time as in 2026-01-31T08:00:00Z, or a span as in 10m";
-    let span = parse_duration(text).map_err(|_| wrong.to_owned())?;
-    let time = SystemTime::now().checked_sub(span).ok_or(wrong)?;
+    let usage_hint = "write a time as in 2026-01-31T08:00:00Z, or a span as in 10m";
+    let span = parse_duration(text).map_err(|_| usage_hint.to_owned())?;
+    let time = SystemTime::now().checked_sub(span).ok_or(usage_hint)?;
     Ok(time.into())
 }
 
@@ -127,7 +130,7 @@ pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
         .await
         .map_err(|status| client.failure("watch", status))?
     {
-        if !args.wants(&event) {
+        if !args.matches_filters(&event) {
             continue;
         }
         let line = coloured_line(&event, None);
@@ -194,7 +197,7 @@ mod tests {
             ("--kind logdb_compacted", &[]),
         ] {
             let args = watch(line).expect("it is well-formed");
-            let wanted = (0..4).filter(|&at| args.wants(&events[at]));
+            let wanted = (0..4).filter(|&at| args.matches_filters(&events[at]));
             assert_eq!(wanted.collect::<Vec<_>>(), expected, "{line}");
         }
     }

@@ -34,26 +34,26 @@ const PEER_TLS: TlsFlags = [
 ];
 
 impl Setup {
-    pub(super) fn serve_clients(
+    pub(super) fn set_client_listeners(
         &mut self,
         flags: &Flags,
         member: &mut EtcdMember,
     ) -> Result<(), String> {
-        let given = urls(flags, "listen-client-urls", CLIENT_PORT)?;
+        let listen_urls = urls(flags, "listen-client-urls", CLIENT_PORT)?;
         let advertised =
             Some(Url::all_of(flags, "advertise-client-urls")?).filter(|urls| !urls.is_empty());
-        let advertised = advertised.unwrap_or_else(|| given.clone());
+        let advertised = advertised.unwrap_or_else(|| listen_urls.clone());
         let http_urls = Url::all_of(flags, "listen-client-http-urls")?;
         member.client_urls = advertised.iter().map(Url::to_string).collect();
         member.metrics = listeners(&Url::all_of(flags, "listen-metrics-urls")?);
-        member.listeners = listeners(&given);
+        member.listeners = listeners(&listen_urls);
         member.http_only = listeners(&http_urls);
         member
             .http_only
-            .retain(|one| !member.listeners.contains(one));
+            .retain(|listener| !member.listeners.contains(listener));
         member
             .listeners
-            .sort_by_key(|one| (is_unix(one), !one.has_tls));
+            .sort_by_key(|listener| (is_unix(listener), !listener.has_tls));
         member.listeners.extend(member.http_only.clone());
         member.trusts_common_names = flags.switch("client-cert-auth")?;
         match flags.read("enable-grpc-gateway", parse_switch) {
@@ -61,62 +61,76 @@ impl Setup {
             Err(error) => self.warnings.push(format!("{error}; the gateway stays on")),
         }
 
-        let first = member.listeners[0].clone();
-        let shown = advertised
+        let first_listener = member.listeners[0].clone();
+        let api_url = advertised
             .iter()
             .filter(|url| !url.is_unix())
-            .min_by_key(|url| url.has_tls != first.has_tls);
-        let shown = shown.cloned().unwrap_or_else(|| Url::local(CLIENT_PORT));
-        self.config.api_advertise = (shown.port != 0).then_some((shown.host, Some(shown.port)));
-        (self.config.api_host, self.config.api_port) = (first.host, first.port);
+            .min_by_key(|url| url.has_tls != first_listener.has_tls);
+        let api_url = api_url.cloned().unwrap_or_else(|| Url::local(CLIENT_PORT));
+        self.config.api_advertise =
+            (api_url.port != 0).then_some((api_url.host, Some(api_url.port)));
+        (self.config.api_host, self.config.api_port) = (first_listener.host, first_listener.port);
 
-        let secure: Vec<_> = member
+        let tls_listeners: Vec<_> = member
             .listeners
             .iter()
             .chain(&member.metrics)
-            .filter(|one| one.has_tls)
+            .filter(|listener| listener.has_tls)
             .collect();
-        if secure.is_empty() {
-            return self.warn_of_idle_tls(flags, CLIENT_TLS);
+        if tls_listeners.is_empty() {
+            return self.warn_of_unused_tls_flags(flags, CLIENT_TLS);
         }
-        let is_optional = !first.has_tls && secure.into_iter().all(is_unix);
-        match self.certificates(flags, CLIENT_TLS, &[advertised, given, http_urls].concat()) {
-            Err(error) if is_optional => {
+        let is_tls_optional = !first_listener.has_tls && tls_listeners.into_iter().all(is_unix);
+        match self.certificates(
+            flags,
+            CLIENT_TLS,
+            &[advertised, listen_urls, http_urls].concat(),
+        ) {
+            Err(error) if is_tls_optional => {
                 self.warnings
                     .push(format!("the unixs URLs are left out: {error}"));
-                member.listeners.retain(|one| !one.has_tls);
-                member.metrics.retain(|one| !one.has_tls);
+                member.listeners.retain(|listener| !listener.has_tls);
+                member.metrics.retain(|listener| !listener.has_tls);
             }
             files => self.config.tls = Some(files?),
         }
         Ok(())
     }
 
-    pub(super) fn serve_peers(
+    pub(super) fn set_peer_listeners(
         &mut self,
         flags: &Flags,
-        given: &[Url],
+        listen_urls: &[Url],
         member: &mut EtcdMember,
     ) -> Result<(), String> {
-        let own = self.cluster.announced();
+        let announced = self.cluster.announced();
         (self.config.raft_port, self.config.raft_advertise) =
-            (0, Some((own.host.clone(), Some(own.port))));
-        let urls = [std::slice::from_ref(own), &self.cluster.advertised, given].concat();
+            (0, Some((announced.host.clone(), Some(announced.port))));
+        let urls = [
+            std::slice::from_ref(announced),
+            &self.cluster.advertised,
+            listen_urls,
+        ]
+        .concat();
         member.peer_urls = self.cluster.advertised.iter().map(Url::to_string).collect();
-        let split = |Listen {
-                         host,
-                         port,
-                         has_tls,
-                     }| (PeerAddress { host, port }, has_tls);
-        member.peer_ports.listeners = listeners(given).into_iter().map(split).collect();
-        let is_further = |(at, has_tls): &(PeerAddress, bool)| {
+        let to_address_and_tls =
+            |Listen {
+                 host,
+                 port,
+                 has_tls,
+             }| (PeerAddress { host, port }, has_tls);
+        member.peer_ports.listeners = listeners(listen_urls)
+            .into_iter()
+            .map(to_address_and_tls)
+            .collect();
+        let mismatch_rank = |(address, has_tls): &(PeerAddress, bool)| {
             (
-                at.port != own.port,
-                *has_tls != own.has_tls,
-                at.host != own.host,
+                address.port != announced.port,
+                *has_tls != announced.has_tls,
+                address.host != announced.host,
             )
         };
-        member.peer_ports.listeners.sort_by_key(is_further);
+        member.peer_ports.listeners.sort_by_key(mismatch_rank);
         member.peer_ports.aliases = self.cluster.aliases();
 
         let tls = self.peer_certificates(flags, &urls);
@@ -131,7 +145,7 @@ impl Setup {
             member.peer_ports.listeners.retain(|(_, has_tls)| !has_tls);
         }
         if !member.peer_ports.has_tls() {
-            self.warn_of_idle_tls(flags, PEER_TLS)?;
+            self.warn_of_unused_tls_flags(flags, PEER_TLS)?;
             // Here the certificates are only used to dial peers with https URLs, so unusable ones do not prevent the start.
             let is_usable = |(files, check): (CertificateFiles, PeerCheck)| {
                 check == PeerCheck::Nothing
@@ -162,14 +176,14 @@ impl Setup {
         check.skips_address = flags.switch("peer-skip-client-san-verification")?;
         check.common_names = flags.list("peer-cert-allowed-cn");
         check.hosts = flags.list("peer-cert-allowed-hostname");
-        let separate = ["--peer-client-cert-file", "--peer-client-key-file"];
-        let [certificate, key] = separate.map(|name| pem_file(flags, name));
+        let dialling_flags = ["--peer-client-cert-file", "--peer-client-key-file"];
+        let [certificate, key] = dialling_flags.map(|name| pem_file(flags, name));
         check.dialling = (certificate.is_some() || key.is_some()).then(|| {
-            let own = files.clone();
+            let listening_files = files.clone();
             Box::new(CertificateFiles {
-                certificate: certificate.unwrap_or(own.certificate),
-                key: key.unwrap_or(own.key),
-                ..own
+                certificate: certificate.unwrap_or(listening_files.certificate),
+                key: key.unwrap_or(listening_files.key),
+                ..listening_files
             })
         });
         let check = match files.authority {
@@ -180,14 +194,14 @@ impl Setup {
         Ok((files, check))
     }
 
-    fn warn_of_idle_tls(
+    fn warn_of_unused_tls_flags(
         &mut self,
         flags: &Flags,
-        [certificate, .., demand, _]: TlsFlags,
+        [certificate, .., client_auth_flag, _]: TlsFlags,
     ) -> Result<(), String> {
-        if flags.switch(&demand[2..])? || flags.text(&certificate[2..]).is_some() {
+        if flags.switch(&client_auth_flag[2..])? || flags.text(&certificate[2..]).is_some() {
             self.warnings.push(format!(
-                "{certificate} and {demand} have no effect on http URLs: the port has no TLS"
+                "{certificate} and {client_auth_flag} have no effect on http URLs: the port has no TLS"
             ));
         }
         Ok(())
@@ -200,15 +214,22 @@ impl Setup {
         names: TlsFlags,
         urls: &[Url],
     ) -> Result<CertificateFiles, String> {
-        let [certificate, key, authority, crl, demand, auto] = names;
+        let [
+            certificate,
+            key,
+            authority,
+            crl,
+            client_auth_flag,
+            auto_tls_flag,
+        ] = names;
         let file = |name| pem_file(flags, name);
-        let demands = flags.switch(&demand[2..])?;
-        if file(authority).is_none() && (demands || file(crl).is_some()) {
-            return Err(format!("{demand} and {crl} need {authority}"));
+        let requires_client_auth = flags.switch(&client_auth_flag[2..])?;
+        if file(authority).is_none() && (requires_client_auth || file(crl).is_some()) {
+            return Err(format!("{client_auth_flag} and {crl} need {authority}"));
         }
         let (certificate, key) = match (file(certificate), file(key)) {
             (Some(certificate), Some(key)) => (certificate, key),
-            (None, None) if flags.switch(&auto[2..])? => {
+            (None, None) if flags.switch(&auto_tls_flag[2..])? => {
                 let hosts = urls
                     .iter()
                     .map(|url| socket::certified_name(&url.host).to_owned())
@@ -216,14 +237,15 @@ impl Setup {
                 let years = flags
                     .number("self-signed-cert-validity", u16::MAX)?
                     .unwrap_or(1);
-                let made = SelfSigned::new(auto, &self.directory.fixtures(), hosts, years);
-                let files = made.files.clone();
-                self.self_signed.push(made);
+                let self_signed =
+                    SelfSigned::new(auto_tls_flag, &self.directory.fixtures(), hosts, years);
+                let files = self_signed.files.clone();
+                self.self_signed.push(self_signed);
                 (files.certificate, files.key)
             }
             _ => {
                 return Err(format!(
-                    "an https URL needs {certificate} and {key}, or {auto}"
+                    "an https URL needs {certificate} and {key}, or {auto_tls_flag}"
                 ));
             }
         };

@@ -9,40 +9,40 @@ use super::{View, fetch_view, print_once};
 use crate::cli::{ConnectionArgs, Failure};
 
 pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
-    let view = widest_view(connection.options()).await?;
+    let view = most_complete_view(connection.options()).await?;
     // An outage takes precedence over a closed pipe, whose exit code is 0.
     let printed = print_once(&view, connection);
     let what = "cluster status";
-    outage(&view).map_or(printed, |message| Err(Failure::Refused { what, message }))
+    describe_outage(&view).map_or(printed, |message| Err(Failure::Refused { what, message }))
 }
 
 /// Returns the view of the first endpoint that reaches a majority of the nodes, or else of the one that reaches the most.
 ///
 /// A partitioned node would report an outage of groups that the other endpoints still serve.
-async fn widest_view(mut options: Options) -> Result<View, Failure> {
-    let reached = |view: &View| {
+async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
+    let responding_nodes = |view: &View| {
         view.overview
             .nodes
             .iter()
             .filter(|node| node.silence.is_empty())
             .count()
     };
-    let mut widest = fetch_view(&options).await?;
+    let mut best_view = fetch_view(&options).await?;
     for endpoint in std::mem::take(&mut options.endpoints).into_iter().skip(1) {
-        if 2 * reached(&widest) > widest.overview.nodes.len() {
+        if 2 * responding_nodes(&best_view) > best_view.overview.nodes.len() {
             break;
         }
         options.endpoints = vec![endpoint];
         if let Ok(view) = fetch_view(&options).await
-            && reached(&view) > reached(&widest)
+            && responding_nodes(&view) > responding_nodes(&best_view)
         {
-            widest = view;
+            best_view = view;
         }
     }
-    Ok(widest)
+    Ok(best_view)
 }
 
-fn outage(View { overview, survey }: &View) -> Option<String> {
+fn describe_outage(View { overview, survey }: &View) -> Option<String> {
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
     match leaderless.count() + overview.stopped_groups as usize {

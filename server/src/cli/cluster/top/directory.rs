@@ -6,26 +6,30 @@ use multiraft_proto::cluster::SurveyResponse;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::{Health, Node};
 
-use super::{group_name, node_head, node_line, paint, plain};
-use crate::cli::record_text::{move_text, under_way};
+use super::{group_name, node_header, node_line, paint, plain};
+use crate::cli::record_text::{move_progress_text, move_text};
 
 /// Upper bound for the listed moves, and separately for the listed blocked groups.
 const MAX_LISTED: usize = 6;
 
 /// Returns a line with the directory's leader, followed by the nodes grouped by zone.
 pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Vec<String> {
-    let columns = |health: &str, mode: &str| format!("{health:<9}{mode:<13}");
+    let format_columns = |health: &str, mode: &str| format!("{health:<9}{mode:<13}");
     let mut zones = BTreeMap::<&str, Vec<String>>::new();
     for state in &survey.nodes {
         let Some(record) = state.record.as_ref().filter(|r| r.wish() != Wish::Retired) else {
             continue;
         };
-        let own = columns(state.health().as_str_name(), record.wish().as_str_name());
+        let directory_columns =
+            format_columns(state.health().as_str_name(), record.wish().as_str_name());
         let node = nodes.iter().find(|node| node.node_id == record.node_id);
-        let line = node.map(|node| node_line(node, &own.to_lowercase(), width));
+        let line = node.map(|node| node_line(node, &directory_columns.to_lowercase(), width));
         zones.entry(&record.zone).or_default().extend(line);
     }
-    let mut lines = vec![leader(survey), node_head(&columns("HEALTH", "MODE"), width)];
+    let mut lines = vec![
+        leader_line(survey),
+        node_header(&format_columns("HEALTH", "MODE"), width),
+    ];
     for (zone, members) in zones {
         lines.push(match zone {
             "" => "without a zone".to_owned(),
@@ -36,7 +40,7 @@ pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Ve
     lines
 }
 
-fn leader(survey: &SurveyResponse) -> String {
+fn leader_line(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return paint(Health::NoLeader, "DIRECTORY without a leader");
     }
@@ -52,11 +56,15 @@ fn leader(survey: &SurveyResponse) -> String {
 
 /// Returns the lines for the first few replica moves and blocked groups.
 pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
-    let row = |id, name, step, state: String| {
-        format!("  {}  {}  {state}", group_name(id, name), move_text(step))
+    let row = |id, name, replica_move, state: String| {
+        format!(
+            "  {}  {}  {state}",
+            group_name(id, name),
+            move_text(replica_move)
+        )
     };
     let (moves, blocked) = (survey.moves.iter(), survey.blocked.iter());
-    let moves = moves.map(|it| row(it.group_id, &it.name, it.r#move, under_way(it)));
+    let moves = moves.map(|it| row(it.group_id, &it.name, it.r#move, move_progress_text(it)));
     let blocked = blocked.map(|it| row(it.group_id, &it.name, it.r#move, plain(&it.obstacle)));
     let mut lines = section("MOVING", survey.move_count, moves);
     lines.extend(section("BLOCKED", survey.blocked_count, blocked));
@@ -72,8 +80,8 @@ fn section(title: &str, count: u32, rows: impl Iterator<Item = String>) -> Vec<S
     } else {
         ""
     };
-    let head = [String::new(), format!("{count} {title}{hint}")];
-    head.into_iter().chain(rows.take(MAX_LISTED)).collect()
+    let header = [String::new(), format!("{count} {title}{hint}")];
+    header.into_iter().chain(rows.take(MAX_LISTED)).collect()
 }
 
 #[cfg(test)]

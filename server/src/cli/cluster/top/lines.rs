@@ -1,10 +1,10 @@
 //! Wraps or truncates the lines of `top` to the width of the screen.
 
-use crate::cli::wrap::filled;
+use crate::cli::wrap::fill_lines;
 
 /// Wraps the text between words. Commands are wrapped too, because the screen would cut off a longer line.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
-    filled(text.split_terminator(' '), width)
+    fill_lines(text.split_terminator(' '), width)
 }
 
 /// Truncates the line to `width` characters, with an ellipsis. `--json` still shows the whole text.

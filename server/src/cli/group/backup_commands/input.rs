@@ -40,23 +40,23 @@ fn is_stdin(path: &Path) -> bool {
 }
 
 /// Sends the decompressed content, until the input ends or the node has responded.
-pub(super) async fn send(path: &Path, to: Parts) -> Result<(), Failure> {
-    let (done, outcome) = oneshot::channel();
-    let owned = path.to_owned();
+pub(super) async fn send(path: &Path, parts: Parts) -> Result<(), Failure> {
+    let (outcome_sender, outcome) = oneshot::channel();
+    let owned_path = path.to_owned();
     // A plain thread is used, because the runtime would wait at exit for a blocking task that is stuck on a pipe.
-    std::thread::spawn(move || done.send(send_blocking(&owned, &to)).ok());
+    std::thread::spawn(move || outcome_sender.send(send_blocking(&owned_path, &parts)).ok());
     let outcome = outcome.await.expect("the thread always reports");
     outcome.map_err(|source| Failure::file(name(path), source))
 }
 
-fn send_blocking(path: &Path, to: &Parts) -> io::Result<()> {
+fn send_blocking(path: &Path, parts: &Parts) -> io::Result<()> {
     let mut input = open(path)?;
     loop {
         let mut data = Vec::new();
         if input.by_ref().take(PART_BYTES).read_to_end(&mut data)? == 0 {
             return Ok(());
         }
-        if to.blocking_send(data_part(data)).is_err() {
+        if parts.blocking_send(data_part(data)).is_err() {
             return Ok(());
         }
     }

@@ -24,13 +24,13 @@ pub(super) enum Existing {
 pub(super) struct Staged {
     /// The temporary path and the final path of each file.
     files: Vec<(TempPath, PathBuf)>,
-    printed: Option<String>,
+    stdout_text: Option<String>,
     usage: String,
 }
 
 impl Staged {
     /// Stages the Kubernetes Secrets for standard output, as YAML documents or as one JSON list.
-    pub fn printing(rendered: &Rendered, is_json: bool) -> Self {
+    pub fn for_stdout(rendered: &Rendered, is_json: bool) -> Self {
         let text = if is_json {
             json!({"apiVersion": "v1", "kind": "List", "items": rendered.secrets}).to_string()
         } else {
@@ -42,7 +42,7 @@ impl Staged {
             .map(|(_, settings)| settings.clone());
         Self {
             files: Vec::new(),
-            printed: Some(text.trim_end().to_owned()),
+            stdout_text: Some(text.trim_end().to_owned()),
             usage: format!(
                 "\n{}\n{}",
                 wrap::for_stream(&io::stderr(), &rendered.usage),
@@ -58,30 +58,32 @@ impl Staged {
         let settings = rendered
             .settings
             .map(|(name, settings)| (name, yaml(&[settings])));
-        let all = rendered.files.into_iter().chain(secrets).chain(settings);
-        let all: Vec<_> = all.map(|(name, text)| (dir.join(name), text)).collect();
-        let is_in_the_way =
+        let contents = rendered.files.into_iter().chain(secrets).chain(settings);
+        let contents: Vec<_> = contents
+            .map(|(name, text)| (dir.join(name), text))
+            .collect();
+        let is_occupied =
             |path: &Path| path.is_dir() || (existing == Existing::Refuse && path.exists());
-        if let Some((there, _)) = all.iter().find(|(path, _)| is_in_the_way(path)) {
+        if let Some((existing_path, _)) = contents.iter().find(|(path, _)| is_occupied(path)) {
             return Err(refused(format!(
                 "{} is there already: name another --out, or replace files with --force",
-                there.display()
+                existing_path.display()
             )));
         }
         let (mut files, mut lines) = (Vec::new(), vec![":".to_owned()]);
-        for (path, text) in all {
+        for (path, text) in contents {
             let parent = path.parent().unwrap_or(dir);
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-            let staged = made
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(parent);
+            let staged = created
                 .and_then(|()| private_file(parent, &text))
-                .map_err(at(parent))?;
+                .map_err(to_file_failure(parent))?;
             lines.push(format!("  {}", path.display()));
             files.push((staged, path));
         }
         lines.push(rendered.usage);
         Ok(Self {
             files,
-            printed: None,
+            stdout_text: None,
             usage: lines.join("\n"),
         })
     }
@@ -93,7 +95,7 @@ impl Staged {
 
     /// Prints the staged text, or renames the staged files and syncs their directories. Returns the paths of the files.
     pub fn publish(self) -> Result<Vec<String>, Failure> {
-        if let Some(text) = &self.printed {
+        if let Some(text) = &self.stdout_text {
             print_line(text)?;
         }
         let mut paths = Vec::new();
@@ -101,13 +103,13 @@ impl Staged {
             ignore_if_secret(&path);
             staged
                 .persist(&path)
-                .map_err(|error| at(&path)(error.error))?;
+                .map_err(|error| to_file_failure(&path)(error.error))?;
             paths.push(path);
         }
         for dir in paths.iter().filter_map(|path| path.parent()) {
             File::open(dir)
                 .and_then(|dir| dir.sync_all())
-                .map_err(at(dir))?;
+                .map_err(to_file_failure(dir))?;
         }
         Ok(paths
             .iter()
@@ -120,7 +122,7 @@ impl Staged {
 pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";
-    let text = std::fs::read_to_string(file).map_err(at(file))?;
+    let text = std::fs::read_to_string(file).map_err(to_file_failure(file))?;
     let bodies = text
         .split(BEGIN)
         .skip(1)
@@ -130,6 +132,6 @@ pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
         .collect())
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> Failure {
+fn to_file_failure(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |source| Failure::file(path, source)
 }

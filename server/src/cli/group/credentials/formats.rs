@@ -89,7 +89,7 @@ impl Format {
 
 impl Bundle {
     /// Pairs the three names with the CA, the client certificate and its key, in that order.
-    fn named(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
+    fn with_names(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
         let texts = [&self.ca, &self.client.certificate, &self.client.key];
         names.into_iter().zip(texts.map(String::clone)).collect()
     }
@@ -115,7 +115,7 @@ fn files(bundle: &Bundle, out: &Path) -> Rendered {
     let [ca, certificate, key] = names.map(|name| out.join(name).display().to_string());
     let urls = bundle.urls.join(",");
     Rendered {
-        files: bundle.named(names),
+        files: bundle.with_names(names),
         usage: format!(
             "Clients use them with:\n  \
              etcdctl --endpoints {urls} --cacert {ca} --cert {certificate} --key {key}\n  \
@@ -128,7 +128,7 @@ fn files(bundle: &Bundle, out: &Path) -> Rendered {
 fn kubeadm(bundle: &Bundle) -> Rendered {
     let configuration = json!({"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration", "etcd": bundle.external_etcd()});
     Rendered {
-        files: bundle.named(PKI_FILES),
+        files: bundle.with_names(PKI_FILES),
         settings: Some(("kubeadm.yaml", configuration)),
         usage: format!(
             "Copy the certificates and the key to {PKI} under the same names. Then run `kubeadm init --config kubeadm.yaml`."
@@ -139,7 +139,7 @@ fn kubeadm(bundle: &Bundle) -> Rendered {
 
 /// Renders the Secrets for Cluster API, which finds them by name and label. It does not need the CA's key.
 fn cluster_api(bundle: &Bundle) -> Rendered {
-    let entries = bundle.named(["tls.crt", "tls.crt", "tls.key"]);
+    let entries = bundle.with_names(["tls.crt", "tls.crt", "tls.key"]);
     let secrets = [
         ("etcd", &entries[..1]),
         ("apiserver-etcd-client", &entries[1..]),
@@ -184,7 +184,7 @@ fn vcluster(bundle: &Bundle) -> Rendered {
         }},
     }});
     Rendered {
-        secrets: vec![bundle.secret(&name, "kubernetes.io/tls", &bundle.named(keys))],
+        secrets: vec![bundle.secret(&name, "kubernetes.io/tls", &bundle.with_names(keys))],
         settings: Some(("vcluster.yaml", values)),
         usage: "Apply the Secret in the namespace of the new virtual cluster. Create that cluster with the settings as its values.".to_owned(),
         ..Rendered::default()
@@ -193,7 +193,7 @@ fn vcluster(bundle: &Bundle) -> Rendered {
 
 fn hypershift(bundle: &Bundle) -> Rendered {
     let name = format!("{}-etcd-client", bundle.name);
-    let entries = bundle.named(["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"]);
+    let entries = bundle.with_names(["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"]);
     let unmanaged = json!({"endpoint": bundle.urls[0], "tls": {"clientSecret": {"name": name}}});
     Rendered {
         secrets: vec![bundle.secret(&name, "Opaque", &entries)],
@@ -213,7 +213,7 @@ fn kamaji(bundle: &Bundle) -> Rendered {
         .expect("the format implies --own-authority");
     let name = format!("{}-datastore", bundle.name);
     let namespace = bundle.namespace.as_deref().unwrap_or(KAMAJI_NAMESPACE);
-    let mut entries = bundle.named(["ca.crt", "tls.crt", "tls.key"]);
+    let mut entries = bundle.with_names(["ca.crt", "tls.crt", "tls.key"]);
     entries[0].1.insert_str(0, &authority.certificate);
     entries.push(("ca.key", authority.key.clone()));
     let mut secret = bundle.secret(&name, "Opaque", &entries);
@@ -250,24 +250,24 @@ pub(super) fn yaml(documents: &[Value]) -> String {
     let mut text = String::new();
     for document in documents {
         YamlEmitter::new(&mut text)
-            .dump(&node(document))
+            .dump(&to_yaml(document))
             .expect("a String takes all");
         text.push('\n');
     }
     text
 }
 
-fn node(value: &Value) -> Yaml {
+fn to_yaml(value: &Value) -> Yaml {
     match value {
         Value::Null => Yaml::Null,
         Value::Bool(value) => Yaml::Boolean(*value),
         Value::Number(number) => Yaml::Real(number.to_string()),
         Value::String(text) => Yaml::String(text.clone()),
-        Value::Array(items) => Yaml::Array(items.iter().map(node).collect()),
+        Value::Array(items) => Yaml::Array(items.iter().map(to_yaml).collect()),
         Value::Object(fields) => Yaml::Hash(
             fields
                 .iter()
-                .map(|(key, value)| (Yaml::String(key.clone()), node(value)))
+                .map(|(key, value)| (Yaml::String(key.clone()), to_yaml(value)))
                 .collect(),
         ),
     }

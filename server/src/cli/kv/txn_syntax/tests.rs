@@ -6,14 +6,14 @@ use super::*;
 fn comparison(text: &str) -> String {
     let Parsed { meaning, note } = read_compare(text).unwrap();
     let (target, operand) = match meaning.target_union.clone().unwrap() {
-        TargetUnion::Value(value) => (CompareTarget::Value, shown(&value)),
+        TargetUnion::Value(value) => (CompareTarget::Value, in_backticks(&value)),
         TargetUnion::Version(number) => (CompareTarget::Version, number.to_string()),
         TargetUnion::CreateRevision(number) => (CompareTarget::Create, number.to_string()),
         TargetUnion::ModRevision(number) => (CompareTarget::Mod, number.to_string()),
         TargetUnion::Lease(number) => (CompareTarget::Lease, number.to_string()),
     };
     assert_eq!(meaning.target(), target, "{text}");
-    let (key, result) = (shown(&meaning.key), meaning.result());
+    let (key, result) = (in_backticks(&meaning.key), meaning.result());
     let mark = note.map_or("", |_| " !");
     format!("{target:?} {key} {result:?} {operand}{mark}")
 }
@@ -28,7 +28,11 @@ fn request(text: &str) -> String {
         Request::RequestTxn(_) => panic!("{text}"),
     };
     let mark = note.map_or("", |_| " !");
-    format!("{subcommand} {} {}{mark}", shown(&key), shown(&second))
+    format!(
+        "{subcommand} {} {}{mark}",
+        in_backticks(&key),
+        in_backticks(&second)
+    )
 }
 
 #[test]
