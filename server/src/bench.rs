@@ -64,6 +64,7 @@ fn peer_certificates(dir: &Path, node: u32) -> Result<Authentication, Failure> {
     }
     let files = certs::peer_files(&dir, node);
     if !files.certificate.path.exists() {
+        // The certificates need no further host names, and are valid for one day.
         certs::make_node(&dir, node, &[], 1)?;
     }
     Ok(Authentication::Certificates(files))

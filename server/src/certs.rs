@@ -56,6 +56,7 @@ impl CertsSubcommand {
     }
 }
 
+/// Runs `certs init`.
 fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
     make_authorities(dir, *cluster)?;
     let dir_text = dir.display();
@@ -111,6 +112,7 @@ impl Holder {
         [server_stem.clone(), format!("{server_stem}-peer")]
     }
 
+    /// Returns the URIs that name the holder in its peer certificate.
     fn uris(self, cluster: u64) -> Result<Vec<String>, Failure> {
         match self {
             Self::Node(node) => NodeId::new(node)
@@ -155,6 +157,7 @@ pub fn make_node(dir: &Path, node: u32, hosts: &[String], days: u16) -> Result<u
     issue_node_certificates(Holder::Node(node), dir, hosts, days)
 }
 
+/// Issues the holder's server certificate and peer certificate. Returns the cluster id that is stored in the CA.
 fn issue_node_certificates(
     holder: Holder,
     dir: &Path,
@@ -194,11 +197,13 @@ pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
     CertificateFiles::new(file("pem"), file("key"), path(dir, PEER_CA, "pem"))
 }
 
+/// Runs `certs client`.
 fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let (dir, name) = (&args.dir, format!("client-{}", args.name));
     let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = names(&args.host)?;
+    // `TENANT_URI` marks a certificate that grants access only to the groups that its host names select.
     if !args.host.is_empty() {
         params
             .subject_alt_names
@@ -260,6 +265,7 @@ fn cluster_uri(cluster: u64) -> String {
     format!("multiraft://{cluster}")
 }
 
+/// Reads the cluster id from a CA's certificate, which is given as PEM.
 fn cluster_id_in(authority: &str) -> Option<u64> {
     let pem = Pem::iter_from_buffer(authority.as_bytes()).next()?.ok()?;
     let certificate = pem.parse_x509().ok()?;
@@ -274,6 +280,7 @@ fn cluster_id_in(authority: &str) -> Option<u64> {
         })
 }
 
+/// Returns the parameters that all certificates share: the common name and the validity period.
 fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(Vec::new()).map_err(failure)?;
     params.distinguished_name.push(DnType::CommonName, name);
@@ -285,6 +292,7 @@ fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
     Ok(params)
 }
 
+/// Returns the parameters of a CA that can sign certificates and revocation lists, but no intermediate CA.
 fn authority_params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
     let mut params = params(name, days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -310,6 +318,7 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
     )
 }
 
+/// Converts host names and IP addresses into subject alternative names.
 fn names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
     let params = CertificateParams::new(hosts).map_err(failure)?;
     Ok(params.subject_alt_names)

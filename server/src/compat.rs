@@ -1,6 +1,7 @@
 //! Keeps the released Rust API of this crate working: its module paths, its type names, and adapters to the current code.
 //!
-//! Each item is re-exported by name. Re-exporting a whole module would also publish every item that is added to it later.
+//! In `pub use A as B`, `A` is the current name and `B` is the released one. Each item is re-exported by name. Re-exporting a whole
+//! module would also publish every item that is added to it later.
 
 pub(crate) mod certs_command;
 pub(crate) mod command_line;
@@ -31,7 +32,7 @@ pub mod backend {
     pub use multiraft_server_service::groups::local::HostBackend;
 }
 
-/// The health of a node.
+/// The health ("condition") of a node. `tell` publishes it in the gRPC health service.
 pub mod condition {
     pub use multiraft_server_service::groups::condition::{condition, tell, watch};
 }
@@ -76,7 +77,7 @@ pub mod config {
     }
 }
 
-/// Conversions between messages and the engine's types.
+/// Conversions between messages and the engine's types. `patience` returns the timeout for the waits within a call.
 pub mod convert {
     pub use multiraft_server_service::groups::convert::{
         bootstrap_status, group, group_id, group_status, import_status, join_status, leave_status,
@@ -199,7 +200,7 @@ pub mod etcd {
 pub mod events {
     pub use multiraft_server_service::groups::events::EventHub;
 
-    /// The delivery of events to watchers.
+    /// The delivery of events to watchers. `LOT` watchers are woken at a time, and `Lost` is the error of a slow one.
     pub mod feed {
         pub use multiraft_server_service::groups::events::feed::{
             Feed, LOT, Lost, PAUSE, RING_EVENTS, Watcher,

@@ -1,4 +1,6 @@
 //! Runs `multiraft dev`: a whole cluster in this process, for experiments. The nodes use real files and real gRPC.
+//!
+//! The directory is the cluster's metadata group. Its planner places replicas in zones (failure domains).
 
 mod backup;
 
@@ -37,7 +39,7 @@ use crate::stop::StopSignals;
 const MAX_LISTED_GROUPS: u32 = 16;
 /// Upper bound for the wait until all groups have a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Node i serves the dedicated port of group 1 at the base port + this offset + i.
+/// Group 1 has a dedicated port on each node. On node i, its number is the base port + this offset + i.
 const GROUP_PORT_OFFSET: u16 = 50;
 /// The zones, which are assigned to the nodes round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
@@ -75,6 +77,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut nodes = Vec::new();
     for id in 1..=args.nodes {
         let mut tuning = Tuning::default();
+        // The nodes share one host, so each of them shifts the groups' dedicated ports by a different amount.
         tuning.group_port_offset = id - 1;
         tuning.backup.clone_from(&backup);
         ZONES[usize::from(id - 1) % ZONES.len()].clone_into(&mut tuning.zone);
@@ -210,6 +213,7 @@ fn config(args: &DevArgs, id: u16) -> Result<Config, Failure> {
     })
 }
 
+/// Opens a channel to the API of each node.
 async fn connect(nodes: &[Node]) -> Result<Vec<Channel>, Failure> {
     let mut channels = Vec::new();
     for node in nodes {
@@ -261,7 +265,8 @@ async fn bootstrap_all_groups(
     }
 }
 
-/// Creates the cluster's directory, and enrols all nodes. Their existing groups become pinned, so the planner never moves them.
+/// Creates the cluster's directory, and registers all nodes in it. Their existing groups become pinned, so the planner never moves
+/// them.
 async fn create_directory(nodes: &[Node]) -> Result<(), Failure> {
     let mut options = Options::default();
     options.endpoints = nodes
@@ -302,6 +307,7 @@ async fn first_group_port(
     Some(port)
 }
 
+/// Returns the failure for a data directory that cannot be used. `what` describes its content.
 fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
     let data = args.data_dir.display();
     Err(Failure::Refused {

@@ -25,8 +25,10 @@ use crate::status_message;
 pub(crate) struct KeyClient<'a> {
     /// The connection to the current endpoint.
     pub client: Client,
+    /// Tracks which endpoints have been tried, and which remain.
     failover: Failover,
     group: GroupRef,
+    /// The etcd user's name and password.
     user: Option<&'a (String, String)>,
 }
 
@@ -142,6 +144,7 @@ impl<'a> KeyClient<'a> {
         }
     }
 
+    /// Connects and logs in to the next endpoint after `failure`. Fails if the error rules out a retry, or no endpoint remains.
     async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
         loop {
             // The group from the host name is made explicit. The next endpoint may be an IP address, which selects the default
@@ -179,6 +182,7 @@ fn was_not_accepted(failure: &Error) -> bool {
         EtcdError::of(status),
         Some(EtcdError::Busy | EtcdError::NoSpace | EtcdError::NoLeader)
     );
+    // A node sets the metadata key `ELSEWHERE` if the call had no effect, and another node can serve it.
     is_refusal || status.metadata().contains_key(ELSEWHERE)
 }
 

@@ -11,6 +11,7 @@ use crate::drop_in::node_dir;
 /// Returns the log directory inside a node's data directory, or `dir` itself if it is not a data directory.
 pub(crate) fn log_dir(dir: &Path) -> PathBuf {
     let nested_log_dir = node_dir(dir).join("log");
+    // Only a log directory has the file `IDENTITY`.
     if nested_log_dir.is_dir() && !dir.join("IDENTITY").exists() {
         return nested_log_dir;
     }
@@ -25,6 +26,7 @@ pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
     })?)
 }
 
+/// Formats a damaged part of the log: its segment file, its offset, the problem, and the affected groups.
 pub(crate) fn problem_text(problem: &Problem) -> String {
     let Problem {
         segment,

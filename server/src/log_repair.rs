@@ -16,6 +16,7 @@ use serde::Serialize;
 use crate::cli::{Failure, Quarantine, RepairArgs, print_message};
 use crate::log_files::{log_dir, print_json, problem_text};
 
+/// The name of the operation in error messages.
 const WHAT: &str = "log repair";
 
 /// The damage that was found, and the repair that was made. This is also the JSON output.
@@ -25,7 +26,8 @@ struct Outcome {
     plan: RepairPlan,
     /// The directory with the copies of the damaged segments. `None` if nothing was changed.
     copies: Option<PathBuf>,
-    /// The quarantined groups whose membership was lost too. The node cannot contact them, so an operator must add it again.
+    /// The quarantined groups whose member list was lost too. The node cannot contact their members, so an operator must add the
+    /// node to these groups again. The field's name is part of the JSON output.
     strangers: Vec<u32>,
 }
 
@@ -53,6 +55,8 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
 fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     let copies = new_copies_dir(dir)?;
     let strangers = RefCell::new(Vec::new());
+    // A description is the metadata that the log stores for a replica. `Description::lost` marks the replica as quarantined, and
+    // keeps the membership of its last readable description.
     let quarantined_description = |group: GroupId, last_description: Option<&[u8]>| {
         let description = Description::lost(last_description);
         if description.membership.members.is_empty() {
@@ -71,6 +75,7 @@ fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     })
 }
 
+/// Returns a new path beside the log, for the copies of the damaged segment files.
 fn new_copies_dir(dir: &Path) -> Result<PathBuf, Failure> {
     let log = dir
         .canonicalize()
@@ -90,6 +95,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
         return "nothing to repair: the log has no damage that would stop a start".to_owned();
     }
     let mut lines: Vec<String> = plan.problems.iter().map(problem_text).collect();
+    // `hurt` lists the groups that may have lost data, and `whole` lists the intact ones.
     lines.push(match plan.hurt.as_slice() {
         [] => "no group has lost anything".to_owned(),
         affected => format!("may have lost something: {}", groups(affected)),

@@ -1,4 +1,7 @@
 //! Runs `log inspect`, `log verify` and `log dump`, which read the Raft log of a stopped node.
+//!
+//! All groups share the log, which consists of segment files. A batch is one durable write, and a block holds the entries of one
+//! group in a batch. A group pins a segment if its live entries keep that segment from being deleted.
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -75,6 +78,7 @@ fn dump(args: &LogDumpArgs) -> Result<(), Failure> {
         return Err(Failure::Refused { what, message });
     }
     for stored in groups {
+        // Each item of `terms` has the first index, the last index and the term of consecutive entries.
         let first = stored.terms.first().map(|run| run.0);
         let last = stored.terms.last().map(|run| run.1);
         let mut next = args.from.map(Index).or(first).unwrap_or(Index(1));
@@ -132,6 +136,7 @@ fn verify_report_text(report: &VerifyReport) -> String {
     for problem in &report.problems {
         lines.push(format!("damaged: {}", problem_text(problem)));
     }
+    // An earlier repair has dealt with this damage, so no live data depends on it.
     for problem in &report.given_up {
         lines.push(format!("given up by a repair: {}", problem_text(problem)));
     }

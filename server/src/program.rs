@@ -55,6 +55,7 @@ fn abort_on_panic() {
             }
             None => default_hook(panic),
         }
+        // A panic is contained if it will be caught, and affects only one group.
         if !is_contained() {
             flush_log();
             std::process::abort();

@@ -14,7 +14,8 @@ use crate::cli::{Failure, Logging, start_logging};
 use crate::drop_in::node_dir;
 use crate::stop::StopSignals;
 
-/// Runs a node until the process receives SIGINT or SIGTERM. SIGHUP reloads the settings.
+/// Runs a node until the process receives SIGINT or SIGTERM. SIGHUP reloads the settings. `flags` holds the settings from the
+/// command line and the environment.
 pub async fn run(flags: &Given) -> Result<(), Failure> {
     let (mut signals, mut sighup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
     let mut settings = flags.load()?;
@@ -69,6 +70,7 @@ pub(crate) async fn stop(node: Node) -> Result<(), Failure> {
         .map_err(|error| Failure::node("serve", error))
 }
 
+/// Reads the configuration file again, applies the settings that can change at run time, and warns of the others.
 fn reload(
     flags: &Given,
     at_startup: &Settings,
@@ -94,7 +96,8 @@ fn reload(
     Ok(())
 }
 
-/// Notifies systemd's watchdog periodically. The notifications stop if the node's runtime or one of its shard threads hangs.
+/// Notifies systemd's watchdog periodically. The notifications stop if the node's runtime or one of the threads that run its Raft
+/// groups hangs.
 pub(crate) async fn feed_watchdog(node: &Node) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
@@ -102,6 +105,7 @@ pub(crate) async fn feed_watchdog(node: &Node) {
     loop {
         node.ping().await;
         notify(NotifyState::Watchdog);
+        // Three notifications per timeout leave a margin for a delayed one.
         tokio::time::sleep(timeout / 3).await;
     }
 }

@@ -17,7 +17,8 @@ pub(crate) fn includes_advice(status: &Status) -> bool {
     message.contains("`multiraft ") || message.ends_with("replaced: try again")
 }
 
-/// Whether the node says that another node can serve the call. Only some of these statuses have the metadata `ELSEWHERE`.
+/// Whether the node says that another node can serve the call. The metadata key `ELSEWHERE` means the same, but only some of these
+/// statuses have it.
 pub(crate) fn suggests_other_node(status: &Status) -> bool {
     let message = status.message();
     message.contains("ask another node") || message.contains("ask a node")

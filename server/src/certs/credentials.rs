@@ -25,12 +25,14 @@ use super::tenant::{ClusterAuthority, KeyAndCertificate, OwnAuthority};
 use crate::cli::Failure;
 use crate::key_client::revision_request;
 
+/// The name of the operation in error messages.
 const WHAT: &str = "credentials";
 /// The default validity period of a certificate that the cluster's CA signs, in days.
 const DEFAULT_DAYS: u16 = 365;
 
 /// The certificate authority (CA) that signs a tenant's certificate.
 pub(crate) enum Signer {
+    /// The cluster's CA for client certificates.
     Cluster(Box<ClusterAuthority>),
     /// A new CA for this tenant alone. The path names the file with the CA that verifies the nodes.
     Own(PathBuf),
@@ -40,9 +42,12 @@ pub(crate) enum Signer {
 pub(crate) struct Request {
     pub group: GroupRef,
     pub options: Options,
+    /// Whether a new generation begins (`--rotate`).
     pub is_rotating: bool,
+    /// Whether all generations but the newest are revoked (`--revoke-older`).
     pub revokes_older: bool,
     pub common_name: Option<String>,
+    /// The validity period of the certificate.
     pub days: Option<u16>,
     pub on_warnings: fn(&[String]),
 }
@@ -109,6 +114,7 @@ impl Request {
         Ok((group, generation))
     }
 
+    /// Issues the tenant's certificate for this generation.
     async fn sign(
         &self,
         signer: Signer,
@@ -118,6 +124,7 @@ impl Request {
     ) -> Result<Signed, Failure> {
         let default_name = format!("tenant-{}", group.tenant_id);
         let name = self.common_name.as_ref().unwrap_or(&default_name);
+        // The survey is the cluster's state, as the directory reported it when this client connected.
         let cluster = directory.survey.cluster.unwrap_or_default();
         let tenant = tenant_of(group, cluster.directory_id);
         let (client, ca, own) = match signer {
@@ -129,6 +136,7 @@ impl Request {
             Signer::Cluster(authority) => {
                 let days = self.days.unwrap_or(DEFAULT_DAYS);
                 let sign = |generation| authority.sign(name, tenant, generation, days);
+                // The test uses the current generation, because the directory has not recorded the new one yet.
                 let test_certificate =
                     sign(group.policy.unwrap_or_default().credential_generation)?;
                 let endpoint = directory.client().endpoint();
@@ -187,6 +195,7 @@ impl Request {
         }
     }
 
+    /// Stores the public key of the tenant's own CA in the group's record, so that the nodes trust that CA.
     async fn record_authority(
         &self,
         directory: &Directory,
@@ -209,6 +218,7 @@ impl Request {
         Ok(())
     }
 
+    /// Raises the newest generation and the oldest accepted one in the group's record. A value of 0 changes nothing.
     async fn raise_generations(
         &self,
         directory: &Directory,

@@ -31,6 +31,7 @@ pub(crate) fn ignore_secret(file: &Path) {
     }
 }
 
+/// Returns the rule for a private key or for [`SECRETS_FILE`], or `None` for any other file.
 fn standard_rule(file: &Path) -> Option<&'static str> {
     if file.extension().is_some_and(|extension| extension == "key") {
         Some("*.key")
@@ -39,6 +40,7 @@ fn standard_rule(file: &Path) -> Option<&'static str> {
     }
 }
 
+/// Returns a rule for this file alone. Pattern characters are escaped, and `?` replaces those that a rule cannot contain.
 fn exact_rule(file: &Path) -> String {
     let mut rule = "/".to_owned();
     for character in file
@@ -56,6 +58,7 @@ fn exact_rule(file: &Path) -> String {
     rule
 }
 
+/// Appends the rule to the file, unless the file already has it.
 fn add_rule(gitignore: &Path, rule: &str) -> io::Result<()> {
     let existing_rules = match fs::read(gitignore) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),

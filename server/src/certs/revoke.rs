@@ -141,6 +141,7 @@ fn add_to_crl(
     let list = CertificateRevocationListParams {
         this_update: now.into(),
         next_update: (now + u32::from(AUTHORITY_DAYS) * DAY).into(),
+        // The number must rise with each change. The list only grows, so its length serves as the number.
         crl_number: (revoked.len() as u64 + 1).into(),
         issuing_distribution_point: None,
         revoked_certs: revoked,

@@ -37,6 +37,7 @@ impl KeyAndCertificate {
 
 /// A new CA for one generation of a tenant's credentials. The nodes trust it once the group's record has its public key.
 pub(crate) struct OwnAuthority {
+    /// The CA's own certificate and private key.
     pub files: KeyAndCertificate,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -62,6 +63,7 @@ impl OwnAuthority {
         self.issuer.key().public_key_raw().to_vec()
     }
 
+    /// Issues a client certificate with this common name.
     pub fn sign(&self, name: &str, days: u16) -> Result<KeyAndCertificate, Failure> {
         let (mut params, key) = (params(name, days)?, new_key()?);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -86,6 +88,7 @@ fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
 /// The cluster's CA for client certificates.
 pub(crate) struct ClusterAuthority {
     authority: Authority,
+    /// The directory with the CA's files.
     pub dir: PathBuf,
 }
 
@@ -124,7 +127,8 @@ impl ClusterAuthority {
 
     /// Issues a tenant's client certificate, which has no host name.
     ///
-    /// The certificate includes [`TENANT_URI`], so that a node without a directory rejects it.
+    /// The certificate includes [`TENANT_URI`], which restricts it to one group. A node that is not enrolled in the cluster's
+    /// directory cannot look up the tenant, and therefore rejects it.
     pub fn sign(
         &self,
         name: &str,

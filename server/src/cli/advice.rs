@@ -1,6 +1,8 @@
 //! Chooses the advice that is printed after a failed call.
 //!
 //! One gRPC code has many causes, so specific causes are checked before the code. An unknown cause gets no advice.
+//!
+//! `what` is the name of the failed operation, such as `put` or `cluster init`. The directory is the cluster's metadata group.
 
 use std::error::Error as _;
 
@@ -21,8 +23,8 @@ const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's
 const REFUSED_CERTIFICATE: &str = "the node has refused the client's certificate: check that --cert is given, is signed by a CA \
     that the node trusts, and is neither expired nor revoked";
 /// This advice mentions certificates, because a node's TLS alert is lost if the connection closes while the client is writing.
-const CONNECTION_CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the certificate in \
-    --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
+const CONNECTION_CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the \
+    certificate in --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
 const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may have taken effect: read before you repeat it. A node \
     with TLS closes it without --cacert, or if it refuses the certificate in --cert. Also check that --endpoint is the address \
     of the node's API, not that for Raft";
@@ -68,6 +70,7 @@ pub(super) fn for_timeout(what: &str) -> &'static str {
     "try again, or raise --timeout; `multiraft cluster status` shows nodes that are down and groups without a leader"
 }
 
+/// Returns the advice for an error response, if there is any.
 pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     if let Some(error) = EtcdError::of(status) {
         return for_etcd_error(what, error);

@@ -240,6 +240,7 @@ impl Group {
     }
 }
 
+/// Converts the arguments into those of `group promote`, `demote` and `remove`.
 fn member(Member { node, group }: Member) -> MemberArgs {
     let (group, connection) = group.split();
     MemberArgs {
@@ -249,6 +250,7 @@ fn member(Member { node, group }: Member) -> MemberArgs {
     }
 }
 
+/// Converts the arguments into those of a subcommand for one replica, which is on the first reachable endpoint.
 async fn replica(group: Group) -> Result<ReplicaArgs, Failure> {
     let (group, connection) = group.split();
     let node = first_reachable(connection).await?;
@@ -302,6 +304,7 @@ async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
         force: true,
         connection,
     };
+    // The first release printed no revision, and JSON omits a field that is 0.
     let backup = Backup {
         revision: 0,
         ..backup_commands::export_file(&args).await?
@@ -337,6 +340,7 @@ async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
     backup_commands::import(args, BumpArgs::default(), print_old_import_result).await
 }
 
+/// Prints the result of `import` as the first release did. Its JSON has only the log index and the hash.
 fn print_old_import_result(
     args: &ImportArgs,
     text: &str,
@@ -375,7 +379,8 @@ fn clear_later_fields(mut status: StatusResponse) -> StatusResponse {
     status
 }
 
-/// Renders the tables of nodes and replicas without the columns of later releases. Their column "size" is the size of the log.
+/// Renders the tables of nodes and replicas without the columns of later releases. The column "log size" gets its former title,
+/// "size".
 fn first_release_tables(nodes: &[StatusResponse]) -> String {
     let render_old_columns = |mut table: Table| {
         let cells = table.header().into_iter().flat_map(Row::cell_iter);

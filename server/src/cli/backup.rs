@@ -1,6 +1,9 @@
 //! The subcommands of `multiraft backup`, which work on the continuous backup in an object storage bucket.
 //!
 //! `group restore` and `cluster restore` are also in this folder, because they read the same bucket.
+//!
+//! A point is a state of a group that can be restored, selected by revision or by time. A purged group is a deleted group whose
+//! data the nodes have erased.
 
 mod args;
 mod bucket_commands;
@@ -33,15 +36,15 @@ pub(crate) enum BackupSubcommand {
         #[arg(value_hint = ValueHint::FilePath)]
         file: PathBuf,
     },
-    /// Bring all acknowledged writes into the bucket, and wait for that.
+    /// Upload all acknowledged writes to the bucket, and wait for the uploads.
     Now(NowArgs),
     /// Show the revisions and times that can be restored.
     List(ListArgs),
-    /// Read backups through, and check them against their digests.
+    /// Read backups completely, and check them against their digests.
     ///
     /// The exit code is 1 for a damaged or missing object, and for a backup that is older than --max-age.
     Verify(VerifyArgs),
-    /// Write a point of a group's backup as an etcd snapshot file.
+    /// Write a group's backup at a time or a revision as an etcd snapshot file.
     Export(ExportPointArgs),
     /// Erase the backups of a purged group at once.
     Forget(ForgetArgs),
@@ -49,6 +52,7 @@ pub(crate) enum BackupSubcommand {
 
 impl BackupSubcommand {
     pub(super) async fn run(self) -> Result<(), Failure> {
+        // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the work.
         match self {
             Self::Keygen { file } => bucket_commands::keygen(&file),
             Self::Now(args) => now::now(args).await.map_err(Failure::loud),
@@ -60,6 +64,7 @@ impl BackupSubcommand {
     }
 }
 
+/// Describes the chosen point as JSON. Its timeline is the group's history between two quorum recoveries or rollbacks.
 fn point_json(choice: &Choice) -> Value {
     let (timeline, moment) = (choice.plan.timeline, choice.plan.moment);
     json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string(), "warnings": choice.warnings})

@@ -39,7 +39,7 @@ pub(crate) enum CertsSubcommand {
 pub struct RevokeArgs {
     /// The directory that `certs init` created.
     ///
-    /// The CRL of another CA is kept while that CA is in the directory's ca.pem or peer-ca.pem.
+    /// The revocation list (CRL) of another CA is kept as long as that CA is in the directory's ca.pem or peer-ca.pem.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
     /// The certificate files to revoke, such as certs/client-shop.pem.
@@ -70,8 +70,9 @@ pub(crate) struct HolderArgs {
     pub node: Option<u32>,
     /// The number of a seat, or a range such as 1-30, instead of --node.
     ///
-    /// The peer certificate is valid for all node ids of the seat. Seat 3 has the ids 3, 10003, 20003 and so on. The nodes of a
-    /// range share their certificates, so a single one cannot be revoked.
+    /// A seat is a machine's fixed number, under which each new disk gets a new node id. The peer certificate is valid for all node
+    /// ids of the seat. Seat 3 has the ids 3, 10003, 20003 and so on. The nodes of a range share their certificates, so a single
+    /// one cannot be revoked.
     #[arg(long, value_name = "SEAT", conflicts_with = "node", value_parser = parse_seats)]
     pub seat: Option<(u32, u32)>,
     /// The host names or addresses that clients use to reach the node, separated by commas.

@@ -1,4 +1,7 @@
 //! The flags with which subcommands connect to running nodes.
+//!
+//! The directory is the cluster's metadata group. A node is enrolled if the directory has registered it. Such a node can forward
+//! calls to the other nodes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,10 +21,10 @@ const CONNECTION: &str = "Connection";
 pub struct ConnectionArgs {
     /// The API addresses of nodes, separated by commas.
     ///
-    /// `group create`, `group import`, `group list`, `group recover-quorum`, `group rename`, `group status`, `node
-    /// status`, `node decommission` and `cluster version` use all endpoints. Subcommands for one node need --node
-    /// to choose among several. Other subcommands use the first endpoint that can serve them. In a cluster with a directory,
-    /// one endpoint reaches all groups and nodes.
+    /// `group create`, `group import`, `group list`, `group recover-quorum`, `group rename`, `group status`, `node status`, `node
+    /// decommission` and `cluster version` use all endpoints. Subcommands that act on a single node need --node to choose among
+    /// several. Other subcommands use the first endpoint that can serve them. In a cluster with a directory, one endpoint reaches
+    /// all groups and nodes.
     #[arg(
         long,
         env = "MULTIRAFT_ENDPOINT",
@@ -100,7 +103,7 @@ impl ConnectionArgs {
     }
 }
 
-/// The flags that select the node of a subcommand for one node.
+/// The flags that select the target of a subcommand that acts on a single node.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
     /// The id of the target node.

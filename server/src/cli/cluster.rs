@@ -2,6 +2,11 @@
 //!
 //! Most of them call the cluster's directory: the Raft group that records all nodes and groups. Its planner places and moves
 //! replicas.
+//!
+//! - To enrol (or adopt) a node is to register it in the directory.
+//! - A seat is a machine's fixed number (`serve --seat`), under which each new disk gets a new node id.
+//! - A node is silent if it has stopped reporting to the directory.
+//! - A pinned group is one whose replicas the planner never moves. A tenant is the user of one group.
 
 mod cluster_commands;
 mod plan;
@@ -25,10 +30,10 @@ use super::{ConnectionArgs, Failure, TopArgs};
 /// The subcommands of `multiraft cluster`, in the order of an operator's tasks: create, inspect, control and recover.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterSubcommand {
-    /// Found the cluster's directory, which places, routes and heals groups.
+    /// Create the cluster's directory, which places groups, routes requests and replaces failed replicas.
     #[command(
-        after_long_help = "The first endpoint founds the directory. It enrols the other endpoints, and all nodes that share \
-        groups with them, while they serve. All these nodes must respond. Existing groups are pinned until `group manage`. The \
+        after_long_help = "The first endpoint creates the directory. It enrols the other endpoints, and all nodes that share \
+        groups with them, without downtime. All these nodes must respond. Existing groups are pinned until `group manage`. The \
         subcommand is safe to repeat.\n\n\
         AN ENROLLED DISK CANNOT GO BACK TO RELEASE 0.1.1 OR EARLIER.\n\n\
         Further nodes start with `serve --join RAFT_ADDRESS`.\n\n\
@@ -40,16 +45,16 @@ pub(crate) enum ClusterSubcommand {
     Init {
         #[command(flatten)]
         settings: Settings,
-        /// Show the nodes, obstacles and conflicts, and change nothing.
+        /// Show the nodes, any problems that prevent their enrolment, and duplicate group names or ports; change nothing.
         #[arg(long)]
         dry_run: bool,
-        /// Have the seat on this host found the cluster, for which it waits with `serve --wait-for-cluster`.
+        /// Create the cluster through the node on this host that runs with --seat and --wait-for-cluster.
         ///
-        /// The order goes through --data-dir, and needs no endpoint or certificate. All nodes of the seat's --join must be
-        /// waiting too. The seat joins their cluster if they have one. The default --timeout is 2m.
+        /// The request is written as a file into --data-dir, so it needs no endpoint or certificate. All nodes in that node's
+        /// --join must be waiting too. If they already have a cluster, the node joins it instead. The default --timeout is 2m.
         #[arg(long, requires = "data_dir", conflicts_with = "dry_run")]
         waiting_seat: bool,
-        /// The data directory of the seat, for --waiting-seat.
+        /// The data directory of the waiting node, for --waiting-seat.
         #[arg(long, env = "MULTIRAFT_DATA_DIR", value_name = "DIR")]
         data_dir: Option<PathBuf>,
         #[command(flatten)]
@@ -65,7 +70,7 @@ pub(crate) enum ClusterSubcommand {
         /// The Raft addresses of the nodes.
         #[arg(value_name = "RAFT_ADDRESS", required = true, value_delimiter = ',', value_parser = parse_address)]
         addresses: Vec<Address>,
-        /// Show the nodes, obstacles and conflicts, and change nothing.
+        /// Show the nodes, any problems that prevent their enrolment, and duplicate group names or ports; change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -75,7 +80,7 @@ pub(crate) enum ClusterSubcommand {
     ///
     /// The output is one screen of `top`.
     Status {
-        /// Exit with 1 while a group takes no writes.
+        /// Exit with 1 if any group cannot accept writes.
         ///
         /// Such a group has no leader, is at its quota, or has no disk space. The directory counts as a group.
         #[arg(long)]
@@ -101,7 +106,8 @@ pub(crate) enum ClusterSubcommand {
     },
     /// Stop the planner from starting moves.
     #[command(
-        after_long_help = "A paused planner heals no group. Moves that are under way continue.\n\nExample:\n  multiraft cluster pause"
+        after_long_help = "A paused planner replaces no failed replica. Moves that are under way continue.\n\n\
+        Example:\n  multiraft cluster pause"
     )]
     Pause(ConnectionArgs),
     /// Let a paused planner start moves again.
@@ -123,14 +129,14 @@ pub(crate) enum ClusterSubcommand {
 /// The settings of a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
-    /// The silence after which a node's replicas are replaced.
+    /// The time without a report from a node after which its replicas are replaced.
     ///
-    /// A new cluster has 10m.
+    /// A new cluster starts with 10m.
     #[arg(long, value_name = "TIME", value_parser = parse_millis)]
     dead_after: Option<u64>,
     /// The default number of voters of a new group: 1, 3 or 5.
     ///
-    /// A new cluster has 3.
+    /// A new cluster starts with 3.
     #[arg(long, value_name = "COUNT", value_parser = parse_voters)]
     voters: Option<u32>,
 }
@@ -198,6 +204,7 @@ impl ClusterSubcommand {
                 connection,
             } => set(&settings, &connection).await,
             Self::Recover(args) => recover::recover_cluster(args).await,
+            // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the restore.
             Self::Restore(args) => Box::pin(cluster_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

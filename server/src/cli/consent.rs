@@ -1,4 +1,7 @@
 //! Warns before a subcommand reduces a group's redundancy or destroys its quorum, and asks for confirmation on a terminal.
+//!
+//! A risk is the text of one warning. The directory is the cluster's metadata group, and its planner places replicas in zones
+//! (failure domains). `Wish` is the API's name for a node's mode.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stderr, stdin};
@@ -36,11 +39,13 @@ pub(super) fn warn(risks: &BTreeSet<String>) {
 
 /// Whether going from `before` to `after` voters or zones reduces fault tolerance.
 ///
-/// A fourth or sixth voter or zone tolerates no additional failure, so losing it is no risk.
+/// Four tolerate no more failures than three, and six no more than five, so such a step is no risk. Any step to fewer than three is
+/// one.
 fn reduces_fault_tolerance(before: usize, after: usize) -> bool {
     after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2))
 }
 
+/// Returns a risk if the change reduces fault tolerance. `unit` is "voters" or "zones".
 fn reduction_risk(group: &str, unit: &str, before: usize, after: usize) -> Option<String> {
     reduces_fault_tolerance(before, after)
         .then(|| format!("group {group} goes from {before} {unit} to {after}"))

@@ -1,4 +1,6 @@
 //! The arguments of `multiraft dev`.
+//!
+//! The directory is the cluster's metadata group. Its planner chooses the nodes of each group, unless the group is pinned.
 
 use std::path::PathBuf;
 
@@ -13,8 +15,8 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
 #[derive(Debug, Clone, Args)]
 #[command(
     after_long_help = "All nodes listen on 127.0.0.1. Node i serves its API on port BASE + i and Raft on port BASE + 100 \
-    + i. By default, node 1 uses 7401 for the API and 7501 for Raft. Group 1 has the port BASE + 50 + i for itself. Node i adds i - 1 to the \
-    port of any group.\n\n\
+    + i. By default, node 1 uses 7401 for the API and 7501 for Raft. Group 1 has the dedicated port BASE + 50 + i. \
+    Node i adds i - 1 to the dedicated port of any group, because the nodes share one host.\n\n\
     In a new data directory, the nodes form a cluster with a directory, in the zones a, b and c. The numbered groups are \
     pinned to all nodes. The planner places named groups.\n\n\
     Examples:\n  \
@@ -46,7 +48,7 @@ pub struct DevArgs {
     #[arg(long, env = "MULTIRAFT_BASE_PORT", value_name = "BASE", default_value_t = 7400,
         value_parser = clap::value_parser!(u16).range(1..=65_336))]
     pub base_port: u16,
-    /// A fresh start that deletes the data of earlier runs from the data directory.
+    /// Delete the data of earlier runs from the data directory before starting.
     #[arg(long)]
     pub fresh: bool,
     /// Log messages.

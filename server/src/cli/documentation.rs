@@ -56,6 +56,7 @@ fn write_man_pages(program: Command, dir: &Path) -> Result<(), Failure> {
     write_pages_of(&program, dir)
 }
 
+/// Writes the pages of a command and of all its subcommands.
 fn write_pages_of(command: &Command, dir: &Path) -> Result<(), Failure> {
     let page = Man::new(command.clone())
         .source(concat!("multiraft ", env!("CARGO_PKG_VERSION")))
@@ -67,6 +68,7 @@ fn write_pages_of(command: &Command, dir: &Path) -> Result<(), Failure> {
         .try_for_each(|subcommand| write_pages_of(subcommand, dir))
 }
 
+/// Applies `change` to every flag of the command and of all its subcommands.
 fn map_flags(command: Command, change: fn(Arg) -> Arg) -> Command {
     command
         .mut_args(change)

@@ -11,6 +11,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
         let flag = hidden_choice("write-out", ["simple", "table", "json"]).short('w');
         command = add_alias_flag(command, flag, "json", ("json", "true"));
     }
+    // `--consistency` takes `l` for a linearizable read, or `s` for a serializable one.
     if find_argument(&command, "serializable").is_some() {
         let flag = hidden_choice("consistency", ["l", "s"]);
         command = add_alias_flag(command, flag, "s", ("serializable", "true"));
@@ -28,7 +29,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
         );
     }
     if command.get_name() == "get" && find_argument(&command, "key").is_some() {
-        // The flag needs no effect, because the output for one key is already only its value. It is rejected for a range.
+        // The flag does nothing, because `get` already prints only the value of a single key. It is rejected for a range.
         let mut incompatible_ids = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
         incompatible_ids.retain(|id| find_argument(&command, id).is_some());
         let flag = hidden_switch("print-value-only").requires("key");
@@ -50,7 +51,8 @@ fn hidden_choice<const N: usize>(name: &'static str, values: [&'static str; N]) 
     Arg::new(name).long(name).hide(true).value_parser(values)
 }
 
-/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`add_alias_flag`] compares the value as it was typed.
+/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`add_alias_flag`] compares the value as it was
+/// typed.
 fn hidden_switch(name: &'static str) -> Arg {
     let flag = Arg::new(name).long(name).hide(true);
     flag.action(ArgAction::SetTrue)
@@ -58,7 +60,8 @@ fn hidden_switch(name: &'static str) -> Arg {
         .require_equals(true)
 }
 
-/// Adds `flag` to the command. If the user gives it the value `trigger_value`, the argument with the id `target_id` defaults to `value`.
+/// Adds `flag` to the command. If the user gives it the value `trigger_value`, the argument with the id `target_id` defaults to
+/// `value`.
 fn add_alias_flag(
     command: Command,
     flag: Arg,

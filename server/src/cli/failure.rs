@@ -47,7 +47,7 @@ pub enum Failure {
         what: &'static str,
         source: serde_json::Error,
     },
-    /// The operation has partly taken effect. `left` describes the remainder.
+    /// The operation has partly taken effect. `left` describes the work that remains undone.
     #[error("{what}: {left}")]
     Incomplete { what: &'static str, left: String },
     /// The operation was rejected, and nothing was changed.
@@ -59,7 +59,7 @@ pub enum Failure {
     LogDamaged { problems: usize },
     #[error("standard output: {0}")]
     Output(#[from] io::Error),
-    /// A node that runs in this process has failed, or an operation on its files has.
+    /// A node that runs in this process has failed, or an operation on its files has failed.
     #[error("{what}: {}", chain(source.as_ref()))]
     Node {
         what: &'static str,

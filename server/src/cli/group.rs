@@ -1,4 +1,6 @@
 //! Declares the subcommands of `multiraft group`, and dispatches each to its module.
+//!
+//! A tenant is the user of one group. The planner places replicas on nodes and replaces failed ones, except in pinned groups.
 
 pub(super) mod backup_commands;
 mod create;
@@ -85,13 +87,13 @@ pub(crate) enum GroupSubcommand {
         #[command(flatten)]
         flags: ReplaceArgs,
     },
-    /// Take a tenant back to a time or a revision of the continuous backup.
+    /// Restore a group to a time or a revision from the continuous backup.
     Restore(RestoreArgs),
     /// Move the voters of a group to chosen nodes.
     Move(MoveArgs),
     /// Keep the planner from moving a group.
     Pin(PinArgs),
-    /// Let the planner place and heal pinned groups.
+    /// Unpin groups, so that the planner moves them and replaces their failed replicas.
     Manage(ManageArgs),
     /// Add a node to a group.
     Add(AddArgs),
@@ -118,6 +120,7 @@ pub(crate) enum GroupSubcommand {
 
 impl GroupSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the work.
         match self {
             Self::Create { args, flags } => create::create(args, flags).await,
             Self::List { args, flags } => list::list(args, flags).await,

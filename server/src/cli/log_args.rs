@@ -1,4 +1,7 @@
 //! The arguments of `multiraft log`, which inspects and repairs the Raft log of a stopped node.
+//!
+//! A segment is one file of the log. To quarantine a group is to take this node's damaged replica out of service until it has
+//! rejoined the group.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -53,8 +56,8 @@ pub struct RepairArgs {
     pub log: LogDirArgs,
     /// The ids of the groups to quarantine, or `none`.
     ///
-    /// The list must include all affected groups. If the report says that the damage may hide groups, the list can
-    /// also include groups that the log no longer knows.
+    /// The list must include all affected groups. If the report says that the damage may hide groups, the list can also include
+    /// groups of which the log has no readable record.
     #[arg(long, value_name = "GROUP[,GROUP]", value_parser = parse_quarantine)]
     pub quarantine: Option<Quarantine>,
 }

@@ -11,7 +11,9 @@ use super::{Failure, LogFormat, LoggingArgs};
 
 /// A handle to the diagnostic log. A background thread writes the lines, and dropping the handle waits for the queued ones.
 pub struct Logging {
+    /// Replaces the filter while the process runs.
     filter: reload::Handle<EnvFilter, Registry>,
+    /// The default level of the audit messages.
     audit: LevelFilter,
     queue: LogQueue,
 }

@@ -1,4 +1,6 @@
 //! Declares the subcommands of `multiraft node`, and dispatches each to its module.
+//!
+//! The directory (the cluster's metadata group) stores a mode for each node, such as maintenance. The API calls that mode `Wish`.
 
 pub(super) mod event_line;
 pub(crate) mod node_args;
@@ -45,9 +47,9 @@ pub(crate) enum NodeSubcommand {
     Activate(NodeModeArgs),
     /// Remove a node from all its groups.
     Decommission(Decommission),
-    /// Give up a node that is down, and replace its replicas at once.
+    /// Permanently remove a node that is down, and replace its replicas at once.
     #[command(
-        after_long_help = "A retired node cannot return, and its id is never used again. A running node leaves with `node \
+        after_long_help = "A retired node cannot return, and its id is never used again. To remove a running node, use `node \
         decommission`.\n\n\
         Example:\n  multiraft node retire 3"
     )]
@@ -56,6 +58,7 @@ pub(crate) enum NodeSubcommand {
 
 impl NodeSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
+        // The last argument of `set_mode` is the length of a maintenance, and 0 for the other modes.
         match self {
             Self::List(connection) => node_commands::list(&connection).await,
             Self::Status { nodes, args } => status_commands::nodes(args, &nodes.ids()).await,

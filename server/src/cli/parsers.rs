@@ -57,6 +57,7 @@ pub(super) fn parse_file_name(text: &str) -> Result<String, String> {
 /// Parses a DNS label, which Kubernetes accepts as a namespace and as the start of other names.
 pub(super) fn parse_dns_label(text: &str) -> Result<String, String> {
     let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
+    // DNS limits a label to 63 bytes.
     if (1..=63).contains(&text.len())
         && text.bytes().all(is_allowed)
         && text.trim_matches('-') == text

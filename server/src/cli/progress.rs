@@ -1,4 +1,6 @@
 //! Shows the progress of subcommands that wait while the cluster's planner moves replicas.
+//!
+//! The planner is part of the directory, which is the cluster's metadata group.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +16,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 /// The flag `--no-wait` of subcommands that wait for the planner.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct WaitArgs {
-    /// Return once the directory has the request, and do not wait for the moves.
+    /// Return once the directory has recorded the request, without waiting for the replicas to move.
     #[arg(long)]
     pub no_wait: bool,
 }

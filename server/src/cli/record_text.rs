@@ -74,6 +74,7 @@ pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
         .collect()
 }
 
+/// Formats a node's mode, which the API calls `Wish`.
 pub(super) fn mode_text(node: &NodeRecord) -> String {
     match node.wish() {
         Wish::Active => "active".to_owned(),
@@ -86,7 +87,8 @@ pub(super) fn mode_text(node: &NodeRecord) -> String {
     }
 }
 
-/// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`.
+/// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`. Node id 0 means that the move
+/// has no source, or no destination.
 pub(super) fn move_text(replica_move: Option<Move>) -> String {
     let replica_move = replica_move.unwrap_or_default();
     let nodes = match (replica_move.from, replica_move.to) {
@@ -106,6 +108,7 @@ pub(super) fn move_text(replica_move: Option<Move>) -> String {
     )
 }
 
+/// Formats how far a replica move has got, and what it is waiting for.
 pub(super) fn move_progress_text(replica_move: &MoveState) -> String {
     match &*replica_move.waits_for {
         "" => format!("{} %", replica_move.percent),
@@ -144,6 +147,7 @@ pub(super) fn time_text(millis: u64) -> String {
 /// The result is rounded up to whole seconds, or to whole minutes from about an hour on.
 pub(super) fn time_until(end_millis: u64) -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    // The limit of 3540 seconds below is 59 minutes.
     let seconds = Duration::from_millis(end_millis)
         .saturating_sub(now)
         .as_secs()

@@ -57,6 +57,7 @@ pub(super) async fn show_adjusted(
     show_each(args, &args.endpoint, fetch_status, render_table).await
 }
 
+/// Fetches and prints the status of each node. The last failure is returned, and earlier ones are printed here.
 async fn show_each<N>(
     args: &ConnectionArgs,
     nodes: &[N],

@@ -14,7 +14,8 @@ use super::table::{fitted, table};
 
 pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
-/// The columns of `group list` that are hidden on a narrow terminal. The leader is always shown, because it reveals an outage.
+/// The columns of `group list` that a narrow terminal may hide, in that order. The leader is always shown, because it reveals an
+/// outage.
 pub(super) const OPTIONAL_IN_LIST: [&str; 3] = ["policy", "port", "members"];
 
 /// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
@@ -69,6 +70,7 @@ pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupS
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
         let newest_so_far = newest.entry(group.group_id).or_insert(group);
+        // A higher term wins. Within a term, the replica with more information about the group wins.
         let rank = |group: &GroupStatus| {
             (
                 group.term,
@@ -92,6 +94,7 @@ pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
     }
     let has_ports = newest.values().any(|group| group.port != 0);
     let header = ["group", "name", "members", "leader", "port"];
+    // The last column of `header` is omitted if no group has a port.
     let columns = if has_ports { 5 } else { 4 };
     let mut table = table(&[&header[..columns], &["size", "quota"]].concat());
     for (id, group) in newest {
@@ -194,7 +197,8 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     table.to_string()
 }
 
-/// Returns the cells for the size and the quota. Both are empty for a witness or an older node, which report neither.
+/// Returns the cells for the size and the quota. Both are empty for a witness (a member without data) or a node of an older
+/// release, which report neither.
 pub(super) fn usage(group: &GroupStatus) -> [String; 2] {
     let size = group.size_bytes.map(|bytes| HumanBytes(bytes).to_string());
     let quota = group.quota_bytes.map(|bytes| match bytes {
@@ -236,6 +240,7 @@ fn log_space(log: &LogStatus) -> String {
     format!("{live} of {file}{pin}")
 }
 
+/// Formats the free disk space. `has_room` is false if too little is free for new writes.
 fn free_space(log: &LogStatus) -> String {
     let free = HumanBytes(log.free_bytes);
     if log.has_room {

@@ -15,8 +15,9 @@ use crate::drop_in::node_dir;
 pub(crate) enum StoreCommand {
     /// Convert the store to the format of release 0.1.1, before a rollback.
     ///
-    /// The conversion needs as much free space as the store takes. A conversion that fails changes nothing. The next start
-    /// of this version migrates the store again. The disk of an enrolled node is refused.
+    /// The conversion needs as much free space as the store takes. A conversion that fails changes nothing. The next start of this
+    /// version migrates the store again. The subcommand refuses a node that is enrolled in a cluster's directory (its metadata
+    /// group).
     #[command(after_long_help = "Example:\n  multiraft store downgrade data/node-1")]
     Downgrade {
         /// The node's data directory.
@@ -25,8 +26,8 @@ pub(crate) enum StoreCommand {
     },
     /// Write a backup of a damaged group, and list the values that cannot be read.
     ///
-    /// The backup has the group's last checkpoint on this node. A put whose value is unreadable becomes a deletion of its
-    /// key. Use this only when no replica of the group is intact.
+    /// The backup has the group's state as of its last checkpoint on this node. A put whose value is unreadable becomes a deletion
+    /// of its key. Use this only when no replica of the group is intact.
     #[command(after_long_help = "Example:\n  multiraft store salvage data/node-1 7 salvaged.db")]
     Salvage {
         /// The node's data directory.
@@ -80,6 +81,7 @@ impl StoreCommand {
         if !dir.is_dir() {
             return Err(refused(format!("{} is not a directory", dir.display())));
         }
+        // Only an enrolled node has this entry in its data directory.
         if dir.join("cluster").exists() {
             return Err(refused(format!(
                 "{} is enrolled in a cluster's directory, and cannot go back to release 0.1.1",

@@ -34,6 +34,7 @@ pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
             );
         }
     }
+    // The spare width goes first to the columns that need the least to avoid wrapping.
     if let Some(mut spare) = spare_width(&visible, width) {
         visible.sort_by_key(|column| column.full_width - column.min_width);
         for column in &visible {
@@ -85,6 +86,7 @@ fn columns(table: &Table) -> Vec<Column> {
 
 /// Returns the part of `width` that remains after the columns' minimum widths and borders, or `None` if they do not fit.
 fn spare_width(columns: &[Column], width: u16) -> Option<u16> {
+    // The table's left border takes one character, and so does the right border of each column.
     columns.iter().try_fold(width - 1, |remaining, column| {
         remaining
             .checked_sub(column.min_width)?

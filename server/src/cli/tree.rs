@@ -1,4 +1,7 @@
 //! The top level of the command line. Each subcommand declares and runs its own subcommands in its module.
+//!
+//! The directory is the cluster's metadata group, and its planner places replicas on nodes. [`Given`] holds the settings of `serve`
+//! that were given as flags or environment variables.
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use multiraft_server_service::config::Given;
@@ -56,7 +59,7 @@ pub(super) enum Tree {
     /// List, show, drain and decommission nodes.
     #[command(subcommand)]
     Node(NodeSubcommand),
-    /// Found the cluster's directory, show its status, and steer its planner.
+    /// Create the cluster's directory, show its status, and control its planner.
     #[command(subcommand)]
     Cluster(ClusterSubcommand),
     /// Set up, inspect and export the continuous backup.
@@ -64,7 +67,7 @@ pub(super) enum Tree {
     Backup(BackupSubcommand),
     /// Show the cluster's health until Ctrl-C.
     ///
-    /// The screen is the console's overview. It shows where the problems are.
+    /// The screen has the overview page of the web console. It shows where the problems are.
     Top(TopArgs),
     /// Issue and revoke certificates for nodes and clients.
     ///

@@ -1,4 +1,5 @@
-//! The released argument types of `multiraft certs`, and their conversion to the current ones. They lack the flag `--seat`.
+//! The released argument types of `multiraft certs`, and their conversion to the current ones. The released types lack the flag
+//! `--seat`, which issues one certificate for all node ids of a machine.
 
 use std::path::PathBuf;
 

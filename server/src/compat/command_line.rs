@@ -64,7 +64,7 @@ pub enum ClientCommand {
     /// List, show, drain and decommission nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Found and steer the cluster's directory, and show the versions of its nodes.
+    /// Show the versions of the cluster's nodes.
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Show the cluster's health until Ctrl-C.

@@ -17,6 +17,7 @@ const KEY: &str = "backup.key";
 /// The name of the configuration file, which the `backup` subcommands accept as `--config`.
 pub(super) const CONFIG: &str = "backup.toml";
 
+/// Creates the key if it is missing, writes the configuration file, and returns the nodes' backup settings.
 pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
     let prepare = || {
         fs::create_dir_all(data_dir)?;
@@ -47,6 +48,7 @@ pub(super) fn prepare(data_dir: &Path) -> Result<BackupSettings, Failure> {
 pub(super) fn clear(data_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(data_dir.join(FOLDER)).into_iter().flatten() {
         let entry = entry?;
+        // Each cluster's backup is a folder that is named after a numeric id, and contains `records`.
         let is_id = entry.file_name().to_string_lossy().parse::<u64>().is_ok();
         if is_id && entry.path().join("records").is_dir() {
             fs::remove_dir_all(entry.path())?;

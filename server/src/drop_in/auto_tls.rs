@@ -19,6 +19,7 @@ pub(super) struct SelfSigned {
 }
 
 impl SelfSigned {
+    /// Describes the certificate for `flag`, which is `--auto-tls` or `--peer-auto-tls`. [`Self::make`] creates its files.
     pub(super) fn new(flag: &'static str, dir: &Path, mut hosts: Vec<String>, years: u16) -> Self {
         hosts.sort();
         hosts.dedup();

@@ -1,7 +1,7 @@
 //! Determines the cluster id and node id of an etcd member that starts with a new data directory.
 //!
-//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members ("founders")
-//! number themselves in the order of their peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
+//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members number themselves
+//! in the order of their peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -34,16 +34,19 @@ pub(super) struct InitialCluster {
     pub advertised: Vec<Url>,
     /// The sorted peer URLs of each member. The Raft membership stores only a member's first URL.
     members: Vec<Vec<Url>>,
+    /// The value of `--initial-cluster-token`, from which the cluster id is derived.
     token: Vec<u8>,
+    /// Whether `--initial-cluster-state` is `existing`, so that this member joins a running cluster.
     exists: bool,
     /// The error in `--initial-cluster`, if any. It is reported only at the first start, because later starts ignore the flag.
     pub flag_error: Option<String>,
 }
 
-/// The identity of a new member, and how it gets its group: by founding, joining, importing or restoring.
+/// The identity of a new member, and how it starts.
 #[derive(Debug)]
 pub(super) struct StartPlan {
     pub identity: Identity,
+    /// How the member gets its group: by bootstrapping a new one (`Entry::Found`), joining, importing or restoring.
     pub entry: Entry,
 }
 
@@ -90,6 +93,7 @@ impl InitialCluster {
         Ok(cluster)
     }
 
+    /// Stores the members in an order that all of them compute alike. Within a member, URLs that other hosts can reach come first.
     fn set_members(&mut self, own: Vec<Url>, others: Vec<Vec<Url>>) {
         fn sorted(mut urls: Vec<Url>) -> Vec<Url> {
             urls.sort_by_cached_key(|url| (url.is_unix(), is_local(&url.host), url.clone()));
@@ -113,6 +117,7 @@ impl InitialCluster {
         updated_url.unwrap_or(&self.own[0])
     }
 
+    /// Returns the alternative addresses of each member.
     pub(super) fn aliases(&self) -> Vec<Vec<PeerAddress>> {
         self.members
             .iter()
@@ -120,6 +125,7 @@ impl InitialCluster {
             .collect()
     }
 
+    /// Whether one of this member's peer URLs resolves to the address.
     async fn is_own(&self, address: &PeerAddress) -> bool {
         let comparisons =
             futures_util::future::join_all(self.own.iter().map(|url| url.resolves_to(address)));
@@ -151,6 +157,7 @@ impl InitialCluster {
         u64::from_be_bytes(first).max(1)
     }
 
+    /// Returns the node id and the first peer URL of each initial member. The ids count from 1.
     fn initial_members(&self) -> impl Iterator<Item = (NodeId, &Url)> {
         (1..)
             .filter_map(NodeId::new)
@@ -158,6 +165,7 @@ impl InitialCluster {
     }
 }
 
+/// Parses `--initial-cluster` into the peer URLs of each member name.
 fn named_members(flags: &Flags) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let mut urls_by_name = BTreeMap::<String, Vec<Url>>::new();
     for item in flags.list("initial-cluster") {
@@ -189,7 +197,7 @@ pub(super) async fn start_plan(
         if restored.members.is_some() || !setup.cluster.exists || setup.forces_new_cluster {
             return restore_plan(setup, restored, stored_cluster_id).await;
         }
-        or_directory_failure(setup, setup.directory.move_restored_files())?; // a joining member gets its data from the cluster instead
+        or_directory_failure(setup, setup.directory.move_restored_files())?; // a joining member gets the cluster's data
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
@@ -213,8 +221,8 @@ pub(super) async fn start_plan(
 
 /// Plans the start from a restored snapshot. As in etcd, the members that the restore recorded take precedence over the flags.
 ///
-/// The cluster id includes a digest of the restored state. Otherwise: 1. two members are restored from different snapshots;
-/// 2. their logs match; 3. they serve different data for ever.
+/// The cluster id includes a digest of the restored state. Without it, members that were restored from different snapshots would
+/// form one cluster. Their logs would match, so they would serve different data for ever.
 async fn restore_plan(
     setup: &Setup,
     Restored { database, members }: Restored,
@@ -250,6 +258,9 @@ async fn restore_plan(
     })
 }
 
+/// Returns this member's identity and the membership of a new cluster. Fails if a peer shows that the cluster already runs, and
+/// that this member cannot start as an initial member. A membership records an incarnation (the id of a data directory) for each
+/// member that has ever started.
 async fn initial_identity_and_members(
     setup: &Setup,
     cluster: &InitialCluster,
@@ -294,6 +305,7 @@ async fn initial_identity_and_members(
             {
                 return Err(already_bootstrapped(setup));
             }
+            // The peer expects this member, or it is not running yet.
             Ok(_) | Err(_) => {}
         }
     }
@@ -320,6 +332,7 @@ pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<Start
     (cluster_id == former.cluster_id && node != former.node).then_some(start_plan)
 }
 
+/// Plans the start of a member that joins a running cluster. Asks the peers until one lists this member, or until the timeout.
 async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure> {
     let (own, started_at) = (&setup.cluster.own[0], Instant::now());
     loop {
@@ -335,6 +348,7 @@ async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failur
             .max_by_key(|(_, members)| members.index);
         let failure = if let Some((cluster_id, members)) = newest {
             match own_id(&setup.cluster, &members).await {
+                // A recorded incarnation means that this member has run before, with another data directory.
                 Some(node) if members.incarnations.contains_key(&node) => {
                     already_bootstrapped(setup)
                 }
@@ -396,8 +410,10 @@ fn already_bootstrapped(setup: &Setup) -> Failure {
     ))
 }
 
+/// A peer's cluster id and membership, or the reason why it has not sent them.
 type PeerResponse = Result<(u64, Membership), String>;
 
+/// Requests the membership from all URLs of the other members, concurrently.
 async fn ask_peers<'a>(
     setup: &Setup,
     cluster: &'a InitialCluster,

@@ -20,14 +20,19 @@ use super::wal::{self, Members};
 
 /// The name of the placeholder file in `member/wal`.
 pub(super) const PLACEHOLDER: &str = "multiraft.wal";
+/// The content of that placeholder file.
 const NOTICE: &str = "This directory has the data of multiraft, which etcd cannot read.\n";
-/// The node's files, which release 0.1.2 kept beside `member`. The log moves last, so a log there shows an unfinished move.
+/// The node's files, which release 0.1.2 kept beside `member`. The log is moved into `member` last, so a log that is still outside
+/// shows that the move is unfinished.
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
+/// The folder in `member` to which the output of a restore is moved.
 const RESTORED: &str = "restored";
+/// The path of etcd's database, relative to `member`.
 const DATABASE: &str = "snap/db";
 /// The size of the placeholder for etcd's database. etcd reads two pages, and then rejects the file as invalid.
 const PLACEHOLDER_BYTES: usize = 8 << 10;
 
+/// The directory that etcd's `--data-dir` names.
 #[derive(Debug)]
 pub(super) struct DataDir {
     pub root: PathBuf,
@@ -152,6 +157,7 @@ impl DataDir {
         Ok(member)
     }
 
+    /// Whether the node's files can be renamed into `member`. That is not possible if one is a symbolic link or a mount point.
     fn is_movable(&self) -> io::Result<bool> {
         let (device, root) = (self.root.metadata()?.dev(), self.root.canonicalize()?);
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default(); // a bind mount may have the same device
@@ -166,6 +172,7 @@ impl DataDir {
             .any(is_link_or_mount_point))
     }
 
+    /// Locks the log at its old path, so that it is not moved while another process uses it.
     fn lock_old_log(&self) -> io::Result<File> {
         let file = File::options()
             .append(true)
@@ -258,7 +265,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Moves the files of a stopped node without a replica into a new folder `removed-*`, and returns that folder.
+    /// Moves the files of a stopped node, whose replica was removed, into a new folder `removed-*`, and returns that folder.
     ///
     /// Nothing is deleted, because the node's folders may contain files of other programs.
     pub fn set_aside(&self, node_dir: &Path) -> io::Result<PathBuf> {

@@ -51,6 +51,7 @@ pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
             )?);
         }
     }
+    // Fields with the prefix `experimental-` come first, so that the same field without the prefix overrides them.
     flags.sort_by_key(|(name, _)| !name.starts_with(EXPERIMENTAL));
     flags.append(&mut section_flags);
     Ok(flags)
@@ -64,6 +65,7 @@ fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
     all.filter(|(_, value)| !matches!(value, Value::Null))
 }
 
+/// Converts a field into a flag's name and value. A value that is not text is an error only for a flag that has an effect.
 fn flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
         None if table::is_serve_flag(&name) => Ok((name, String::new())), // etcd ignores the field
@@ -74,6 +76,7 @@ fn flag(name: String, value: &Value) -> Result<(String, String), String> {
     }
 }
 
+/// Returns the flag that corresponds to a field of a TLS section, if there is one. `side` is "client" or "peer".
 fn tls_flag(side: &str, field: &str) -> Option<String> {
     let is_tls = ["cert", "-file", "tls", "cipher"]
         .iter()
@@ -89,7 +92,8 @@ fn tls_flag(side: &str, field: &str) -> Option<String> {
 
 /// Whether an unknown field looks like a misspelt attempt to enable a security check.
 ///
-/// The name of a flag is tolerated, because etcd's own sample file had `peer-client-cert-auth`, which no etcd release reads.
+/// A field that has the name of a command-line flag is tolerated, because etcd's own sample file had `peer-client-cert-auth`, which
+/// no etcd release reads.
 fn is_misspelt_check(field: &str, value: &Value) -> bool {
     let is_off = value
         .text()

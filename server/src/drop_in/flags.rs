@@ -40,6 +40,7 @@ impl Flags {
                 continue;
             };
             let name = name.to_ascii_lowercase().replace('_', "-");
+            // The flags that come from `multiraft serve` keep their own prefix in the environment.
             let expected_prefix = if table::is_serve_flag(&name) {
                 "MULTIRAFT"
             } else {
@@ -86,11 +87,13 @@ impl Flags {
     fn check_syntax(&self) -> Result<(), String> {
         for name in self.values.keys().filter(|name| table::is_handled(name)) {
             match &**name {
+                // These two values are checked later, when they are translated.
                 "enable-grpc-gateway" | "listen-metrics-urls" => {}
                 _ if table::is_switch(name) => drop(self.switch(name)?),
                 _ if table::has(table::NUMBERS, name) => drop(self.read(name, parse_integer)?),
                 _ if table::has(table::DURATIONS, name) => drop(self.duration(name)?),
                 _ if name.ends_with("-urls") => drop(Url::all_of(self, name)?),
+                // Any text is valid syntax for the other flags.
                 _ => {}
             }
         }
@@ -125,6 +128,7 @@ impl Flags {
         }
     }
 
+    /// Fails if an unsupported flag has any value other than its tolerated one.
     fn check_refused(&self) -> Result<(), String> {
         for (name, tolerated_value, advice) in table::REFUSED {
             let is_off = |value| tolerated_value == "off" && parse_switch(value) == Ok(false);
@@ -165,6 +169,7 @@ impl Flags {
             .collect()
     }
 
+    /// Parses a flag's value with `parse`. Returns `None` if the flag is absent.
     pub(super) fn read<T, E: Display>(
         &self,
         name: &str,
@@ -174,6 +179,7 @@ impl Flags {
         self.text(name).map(read).transpose()
     }
 
+    /// Returns a boolean flag, which is false if it is absent.
     pub(super) fn switch(&self, name: &str) -> Result<bool, String> {
         Ok(self.read(name, parse_switch)?.unwrap_or(false))
     }

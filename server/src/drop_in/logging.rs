@@ -19,6 +19,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::flags::Flags;
 use crate::cli::{LogFormat, LoggingArgs};
 
+/// The log's level, format and outputs.
 #[derive(Debug)]
 pub(super) struct Logging {
     args: LoggingArgs,
@@ -116,6 +117,7 @@ where
     }
 }
 
+/// Collects the names and values of an event's fields.
 struct Fields(Vec<(&'static str, Value)>);
 
 impl Visit for Fields {

@@ -72,6 +72,7 @@ fn refused(message: String) -> Failure {
     }
 }
 
+/// Converts an I/O error into a failure that names the data directory.
 fn or_directory_failure<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
     result.map_err(|error| refused(format!("{}: {error}", setup.directory.root.display())))
 }
@@ -114,6 +115,7 @@ impl EtcdArgs {
             .iter()
             .try_for_each(auto_tls::SelfSigned::make)?;
         serve::raise_file_limit();
+        // The loop repeats only if the member was removed and added again. It then restarts with an empty log and its new id.
         let mut rejoin_plan = None;
         loop {
             let (node, start_plan) = tokio::select! {
@@ -159,15 +161,18 @@ async fn run_member(
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
         std::future::pending().await
     };
+    // The result is `None` if the member was removed, and otherwise the failure of its start.
     let start_result = tokio::select! {
         biased;
         () = node.removed() => None,
+        // A peer has recovered the group without this member.
         peer = node.left_out() => {
             let peer = peer.map(tracing::field::display);
             tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
         start_result = serving => {
+            // The data directory has the group's data, so the failure is final.
             if node.knows_group() {
                 return start_result;
             }
@@ -219,6 +224,7 @@ async fn start(
     (config.cluster_id, config.node) = (identity.cluster_id, identity.node);
     let mut tuning = setup.tuning.clone();
     if let Some(member) = &mut tuning.etcd {
+        // With `--force-new-cluster`, no peer may connect before the other members have been removed.
         member.peer_ports.starts_isolated = setup.forces_new_cluster && start_plan.is_none();
     }
     let node = Node::start_tuned(&config, tuning).await;
@@ -263,6 +269,7 @@ async fn start_group(
             setup.config.data_dir.display()
         )));
     }
+    // `enter` creates this node's replica in the way that the plan says.
     node.enter(start_plan.entry)
         .await
         .map_err(|status| group_start_failure(&status))

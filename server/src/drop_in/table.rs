@@ -44,6 +44,7 @@ pub(super) const SERVE_FLAGS: &str = "answer-memory client-timeout entry-compres
 /// The translated flags that take an integer.
 pub(super) const NUMBERS: &str = "auth-token-ttl bcrypt-cost election-timeout heartbeat-interval max-concurrent-streams \
     max-request-bytes max-txn-ops quota-backend-bytes self-signed-cert-validity snapshot-catchup-entries snapshot-count";
+/// The translated flags that take a duration.
 pub(super) const DURATIONS: &str =
     "corrupt-check-time warning-unary-request-duration watch-progress-notify-interval";
 
@@ -88,6 +89,7 @@ pub(super) fn is_serve_flag(name: &str) -> bool {
     has(SERVE_FLAGS, name)
 }
 
+/// Whether one of the space-separated lists above contains the name.
 pub(super) fn has(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|known| known == name)
 }
@@ -111,7 +113,7 @@ pub(super) fn help() -> String {
     format!(
         "The node takes etcd's flags, its ETCD_* variables and its YAML file. It serves one group. The program does the same \
         under the name `etcd`.\n\n\
-        --import FILE begins a new cluster of one member from a file of `etcdctl snapshot save`.\n\n\
+        --import FILE starts a new cluster of one member from a file of `etcdctl snapshot save`.\n\n\
         Translated:\n{}\n\nAs for serve:\n{}\n\nRefused:\n{}\n\nThe other flags of etcd have no effect. One warning names those that are given.\n\n\
         Example:\n  multiraft etcd --data-dir demo.etcd",
         format_flags(TRANSLATED.split_whitespace().collect()),

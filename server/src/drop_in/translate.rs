@@ -31,14 +31,18 @@ const MAX_BCRYPT_COST: u32 = 31;
 #[derive(Debug)]
 pub(super) struct Setup {
     pub config: Config,
+    /// The node's further settings, which are not part of `Config`.
     pub tuning: Tuning,
     pub logging: Logging,
     pub directory: DataDir,
     pub forces_new_cluster: bool,
+    /// The cluster that the `--initial-*` flags describe.
     pub cluster: InitialCluster,
+    /// The snapshot file of `--import`.
     pub import: Option<PathBuf>,
     /// Warnings about values that are only partly honoured.
     pub warnings: Vec<String>,
+    /// The certificates that must be created before the node starts.
     pub self_signed: Vec<SelfSigned>,
 }
 
@@ -96,6 +100,7 @@ impl Setup {
                 parse_integer(text).map_or(text.to_owned(), |number| number.to_string())
             ))
         };
+        // The parser requires a node id, which is not used here.
         let arguments = table::SERVE_FLAGS
             .split_whitespace()
             .filter_map(to_argument)
@@ -113,6 +118,7 @@ impl Setup {
                 .to_owned()
         };
         let given = given.map_err(|error| first_line(error.to_string()))?;
+        // `given` holds the parsed flags, and `load` turns them into settings.
         let serve = given.load().map_err(|error| error.to_string())?;
         self.tuning = serve.tuning;
         self.config = Config {
@@ -232,6 +238,7 @@ fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String
     })
 }
 
+/// Returns the bcrypt cost of new password hashes, or 0 for the default.
 fn password_cost(flags: &Flags) -> Result<u32, String> {
     match flags.number("bcrypt-cost", u32::MAX)? {
         Some(cost @ ..=MAX_COST) => Ok(cost),

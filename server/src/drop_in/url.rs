@@ -10,7 +10,8 @@ use multiraft_transport::socket;
 
 use super::flags::Flags;
 
-/// An `http` or `https` URL with a port and no path, or a Unix socket, encoded as a host in the way that [`socket`] defines.
+/// An `http` or `https` URL with a port and no path, or the URL of a Unix socket. [`socket`] defines how a socket's path is stored
+/// in `host`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Url {
     pub host: String,

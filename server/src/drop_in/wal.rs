@@ -14,13 +14,16 @@ use prost::Message;
 
 use super::url::Url;
 
+// etcd's record types: the log's metadata, a Raft entry, and Raft's hard state.
 const METADATA: u64 = 1;
 const ENTRY: u64 = 2;
 const STATE: u64 = 3;
+/// The type of a Raft entry that changes the membership.
 const CONF_CHANGE: u64 = 1;
 /// Upper bound for the size of a record that a restore writes.
 const MAX_RECORD_BYTES: u64 = 1 << 20;
 
+/// One record of the log. `kind` is its type.
 #[derive(Message)]
 struct Record {
     #[prost(uint64, tag = "1")]
@@ -45,6 +48,7 @@ struct EntryOrConfChange {
     data: Vec<u8>,
 }
 
+/// A member, as etcd stores it in a configuration change.
 #[derive(serde::Deserialize)]
 struct Member {
     id: u64,
@@ -90,13 +94,16 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
         let mut frame_header = [0; 8];
         let bytes = match file.read_exact(&mut frame_header) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => 0,
+            // The shifts clear the top byte, which leaves the record's length.
             read => read.map(|()| u64::from_le_bytes(frame_header) << 8 >> 8)?,
         };
+        // Length 0 marks the end of the log. An oversized record cannot come from a restore.
         if bytes == 0 || bytes > MAX_RECORD_BYTES {
             return Ok((bytes == 0 && term == 1 && !members.own.is_empty()).then_some(members));
         }
         let mut record = Vec::new();
         file.by_ref().take(bytes).read_to_end(&mut record)?;
+        // The low three bits of the top byte are the length of the padding.
         file.seek_relative((frame_header[7] & 7).into())?;
         let Record { kind, data } = Record::decode(&record[..])?;
         match kind {
@@ -104,6 +111,7 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
             STATE => term = FirstNumber::decode(&data[..])?.number,
             ENTRY => {
                 let entry = EntryOrConfChange::decode(&data[..])?;
+                // A restore writes only configuration changes, all of them before the hard state.
                 if entry.kind != CONF_CHANGE || term != 0 {
                     return Ok(None);
                 }
@@ -112,6 +120,7 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
                     own_id,
                 )?;
             }
+            // Other records, such as checksums and snapshots, say nothing about the members.
             _ => {}
         }
     }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use libyaml_safer::{EventData as Event, Parser, ScalarStyle};
 
+/// Upper bound for the nesting of collections, so that the recursive parser cannot overflow the stack.
 const MAX_DEPTH: usize = 64;
 
 pub(super) type Fields = BTreeMap<String, Rc<Value>>;
@@ -60,8 +61,10 @@ pub(super) fn parse(text: &str) -> Result<Fields, String> {
     document.map_or(Ok(Fields::new()), |document| document.fields())
 }
 
+/// Builds values from the parser's events.
 struct Reader<'a> {
     parser: Parser<&'a [u8]>,
+    /// The values that have an anchor (`&name`), to which a later alias (`*name`) can refer.
     anchors: BTreeMap<String, Rc<Value>>,
 }
 
@@ -115,11 +118,13 @@ impl Reader<'_> {
     }
 }
 
+/// Builds a mapping from alternating keys and values.
 fn mapping(keys_and_values: &[Rc<Value>]) -> Result<Fields, String> {
     let mut fields = Fields::new();
     for [key, value] in keys_and_values.as_chunks().0 {
         match (key.scalar().ok_or("a key must be text")?, &**value) {
             ("<<", Value::List(merged)) => {
+                // An earlier mapping in the list takes precedence, so it is applied last.
                 for source in merged.iter().rev() {
                     fields.extend(source.fields()?);
                 }

@@ -19,7 +19,7 @@ const PROBE_PERIOD: Duration = Duration::from_secs(1);
 const MIN_PROBES: u32 = 3;
 /// A node that fails again within this time after a restart needs twice as many probes as before.
 ///
-/// The growing delay gives the cluster's planner time to replace the node.
+/// The growing delay gives the cluster time to move the node's replicas elsewhere.
 const REPEATED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// The environment variable that passes the number of required probes to the restarted process.
 const PROBES_VARIABLE: &str = "PROBES_BEFORE_RESTART";
@@ -51,7 +51,8 @@ pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> 
     required_probes
 }
 
-/// Replaces the process with `exec`, which keeps its id and arguments. To the node this is a crash. Returns only on failure.
+/// Replaces the process with `exec`, which keeps its id and arguments. The node is not shut down, so it recovers as after a crash.
+/// Returns only on failure.
 pub(super) fn run(probes: u32) -> io::Error {
     tracing::warn!("the disk works again: the failed node restarts");
     flush_log();

@@ -1,4 +1,6 @@
 //! The flags that select a backup bucket, and a point in time or a revision to read from it.
+//!
+//! A bucket can hold the backups of several clusters. Each is identified by the random id of its directory (its metadata group).
 
 use std::path::PathBuf;
 
@@ -29,6 +31,7 @@ pub(super) struct BucketArgs {
 }
 
 impl BucketArgs {
+    /// Returns where the backup is stored. The flags take precedence over the configuration file.
     pub fn location(&self) -> Result<Location, Failure> {
         let flags = match &self.config {
             Some(path) => self.access.clone().or_from(path)?,
@@ -49,17 +52,18 @@ impl BucketArgs {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct PointArgs {
-    /// The time to go back to: RFC 3339, as in 2026-12-01T10:00:00Z, or an age, as in 15m.
+    /// The time whose state is read: RFC 3339, as in 2026-12-01T10:00:00Z, or an age, as in 15m.
     ///
-    /// The default is the newest point.
+    /// The default is the newest state in the backup.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "revision")]
     at: Option<Time>,
-    /// The revision to go back to.
+    /// The revision whose state is read.
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     revision: Option<i64>,
     /// The timeline of that revision, after a quorum recovery or a rollback of volumes.
     ///
-    /// The default is the newest timeline that has the revision.
+    /// A quorum recovery or a rollback starts a new timeline, which can repeat revisions. The default is the newest timeline that
+    /// has the revision.
     #[arg(long, value_name = "NUMBER", requires = "revision")]
     timeline: Option<u64>,
 }
@@ -72,6 +76,7 @@ impl PointArgs {
     }
 }
 
+/// Parses a timestamp, or an age such as `15m` or `15m ago`. A time in the future is rejected.
 pub(super) fn parse_time(text: &str) -> Result<Time, String> {
     let (now, age) = (Time::now(), text.trim().trim_end_matches("ago"));
     let time = match parse_period(age) {

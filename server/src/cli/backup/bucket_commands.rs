@@ -1,4 +1,7 @@
 //! Runs `backup keygen`, `verify`, `export` and `forget`. These subcommands need no running node.
+//!
+//! The bucket holds the groups' data, and the records that the directory (the cluster's metadata group) keeps of the groups. A
+//! tenant is the user of a group. A restore gives it a new group, so a tenant can have had several.
 
 use std::collections::BTreeSet;
 use std::io::BufWriter;
@@ -47,12 +50,13 @@ pub(crate) struct VerifyArgs {
     /// The names or ids of groups; the default is all live groups.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     groups: Vec<GroupRef>,
-    /// Check every object, also of deleted and replaced groups, and not only those of the newest point.
+    /// Check every object, including those of deleted and replaced groups, instead of only the newest state.
     #[arg(long)]
     all: bool,
-    /// Fail if a live group, or the records, may lack changes of more than this age.
+    /// Fail if the backup of a live group, or of the directory's records, may be more than this time behind.
     ///
-    /// An idle group is confirmed every ten intervals, which is 200 s by default. Choose a longer time.
+    /// The backup of an idle group is confirmed as current every ten backup intervals, which is 200 s by default. Choose a longer
+    /// time.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_age: Option<Duration>,
     /// Output as JSON, one object for each group.
@@ -68,6 +72,7 @@ fn key_names(ids: &BTreeSet<u64>) -> Vec<String> {
 
 pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let location = args.bucket.location()?;
+    // Without `--directory`, the bucket must hold the backups of only one cluster.
     let source = &Source::open("backup verify", location, Fallback::TheOnlyOne).await?;
     let request = Request {
         groups: args.groups,
@@ -90,6 +95,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
         let complete_until = verdict.complete.filter(|_| is_live(group));
+        // A backup heartbeat is an object that a node writes to show that the backups of its idle groups are current.
         let heartbeats = &source.tenants.heartbeats;
         let has_stopped =
             complete_until.is_some_and(|it| heartbeats.is_overdue(it, verification.began));
@@ -176,7 +182,7 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
 
 #[derive(Debug, Args)]
 pub(crate) struct ForgetArgs {
-    /// The group's name or id, which stands for all groups that its tenant has had.
+    /// The group's name or id, which also selects the groups that it has replaced.
     #[arg(value_parser = parse_group)]
     group: GroupRef,
     /// The name or id again, to confirm the loss of all its backups.
@@ -186,6 +192,7 @@ pub(crate) struct ForgetArgs {
     bucket: BucketArgs,
 }
 
+/// Runs `backup forget`, which erases all backups of a tenant.
 pub(super) async fn forget(args: ForgetArgs) -> Result<(), Failure> {
     let (group, bucket) = (args.group, args.bucket);
     if args.confirm.as_ref() != Some(&group) {

@@ -1,4 +1,7 @@
 //! Runs `cluster restore`, which restores all groups of a continuous backup into a new cluster.
+//!
+//! A tenant is the user of one group. The backup also has the records of the old cluster's directory (its metadata group), which
+//! list the tenants. A purged group is a deleted group whose data was erased.
 
 use clap::Args;
 use futures_util::StreamExt;
@@ -14,18 +17,18 @@ use crate::cli::{ConnectionArgs, Failure, print_note};
 
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Found the new cluster first, with the CAs and the --cluster-id of the old one. Each tenant keeps its name, \
-    certificates and settings, and gets a new group id. Tenants that the cluster has are skipped, so the subcommand is safe to \
+    after_long_help = "Create the new cluster first, with the CAs and the --cluster-id of the old one. Each tenant keeps its name, \
+    certificates and settings, and gets a new group id. Tenants that already exist are skipped, so the subcommand is safe to \
     repeat.\n\n\
     Example:\n  multiraft cluster restore --config backup.toml"
 )]
 pub(crate) struct RestoreClusterArgs {
-    /// The time of the tenants and their data: RFC 3339, or an age such as 15m.
+    /// The time at which the list of tenants and their data are read: RFC 3339, or an age such as 15m.
     ///
-    /// The default is the newest point of each tenant.
+    /// The default is the newest state of each tenant.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<Time>,
-    /// Read and check the point of each tenant, show it, and change nothing.
+    /// Read and check the backup of each tenant, show what would be restored, and change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -51,6 +54,7 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
         "directory {directory} has {}{last_heartbeat}",
         groups(count)
     ));
+    // `reading` prints the progress while it waits for the next group.
     while let Some((group, outcome)) = source.reading(outcomes.next()).await {
         let title = group_title(group);
         let (outcome, mut json, text) = match outcome {

@@ -1,4 +1,7 @@
 //! Runs `group restore`, which restores one group from the continuous backup, in place or as a clone.
+//!
+//! A tenant is the user of a group, and owns its name, certificates and settings. A restore always creates a new group, either for
+//! the same tenant or for a new one (a clone).
 
 use clap::{ArgGroup, Args};
 use multiraft_proto::cluster::GroupRecord;
@@ -22,21 +25,21 @@ use crate::cli::{ConnectionArgs, Failure};
         multiraft group restore orders --revision 4711 --as orders-copy --config backup.toml"
 )]
 pub(crate) struct RestoreArgs {
-    /// The group's name or id, which stands for all groups that its tenant has had.
+    /// The group's name or id, which also selects the groups that it has replaced.
     #[arg(value_parser = parse_group)]
     group: GroupRef,
     #[command(flatten)]
     point: PointArgs,
     /// Restore into a new tenant with this name.
     ///
-    /// The clone has the revision and the limits of its source, but not its labels, port or certificates. A name that has
-    /// had a group before gets higher revisions.
+    /// The clone has the revision and the limits of its source, but not its labels, port or certificates. If an earlier group had
+    /// this name, the clone starts at a higher revision.
     #[arg(long = "as", value_name = "NAME", value_parser = parse_name)]
     clone: Option<String>,
     /// Replace the tenant's data, or bring back a deleted tenant.
     ///
-    /// The tenant keeps its name, certificates, policy, labels and port. etcd's users and `auth enable` go back too. The revision
-    /// rises by at least a billion and is marked compacted.
+    /// The tenant keeps its name, certificates, policy, labels and port. etcd's users and `auth enable` are restored too. The
+    /// revision rises by at least a billion and is marked compacted.
     #[arg(long)]
     replace: bool,
     /// The group's name or id again, to confirm the replacement.
@@ -47,7 +50,7 @@ pub(crate) struct RestoreArgs {
     /// Nodes that are cut off may serve the old group until they reach the cluster.
     #[arg(long, conflicts_with = "clone")]
     force: bool,
-    /// Read and check the point, show it, and change nothing.
+    /// Read and check the backup, show what would be restored, and change nothing.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -75,6 +78,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         dry_run: args.dry_run,
     };
     let (location, options) = (args.bucket.location()?, args.connection.options());
+    // `choice` describes the restored revision and time. A dry run creates no group.
     let (choice, new_group) = group_restore::restore(request, location, &options).await?;
     let Some(new_group) = new_group else {
         let text = format!("the restore would give {}", choice.text());

@@ -23,7 +23,7 @@ use crate::cli::{Failure, print_line, print_note};
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// A group's name or id, which stands for all groups that its tenant has had; the default is all tenants.
+    /// A group's name or id, which also selects the groups that it has replaced; the default is all groups.
     #[arg(value_parser = parse_group)]
     group: Option<GroupRef>,
     /// Output as JSON, one object for each group and timeline.
@@ -34,8 +34,10 @@ pub(crate) struct ListArgs {
 }
 
 pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
+    // Without `--directory`, the bucket must hold the backups of only one cluster.
     let source =
         &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
+    // A tenant is the user of a group. Its lineage is all groups that it has had, since each restore gives it a new one.
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
@@ -45,6 +47,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;
     }
+    // `pieces` lists a group's objects in the bucket. `TOGETHER` is the number of groups that are listed concurrently.
     let listings = stream::iter(groups).map(|group| async move {
         let id = group.group_id;
         (
@@ -58,6 +61,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
         if objects.is_empty() {
             print_note(&format!("{} has no backup", group_title(&group)));
         }
+        // `lines` splits the objects by timeline.
         for timeline_objects in lines(&objects) {
             let (json, text) = describe(source, &group, timeline_objects);
             print_either(args.json, &json, &text)?;
@@ -66,6 +70,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Describes one timeline of a group, as JSON and as text.
 fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -> (Value, String) {
     let (directory, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
     let (newest, ranges) = (
@@ -79,6 +84,7 @@ fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -
             .map(|object| object.bytes)
             .sum::<u64>(),
     );
+    // The successor is the id of the group that has replaced this one, or 0.
     let state = match group.successor {
         _ if is_live(group) => "",
         _ if is_dropped => ", dropped by a rollback",
@@ -104,6 +110,7 @@ fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -
             "firstRevision": first.revision, "firstTime": first.time.to_string(),
             "lastRevision": last.revision, "lastTime": last.time.to_string(),
         }));
+        // The revisions between this range and the next one cannot be restored.
         let (from, to) = (
             last.revision + 1,
             ranges
@@ -117,7 +124,8 @@ fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -
     }
     let json = json!({
         "directoryId": directory.to_string(), "groupId": group.group_id, "name": group.name, "tenantId": group.tenant_id,
-        "isLive": is_live(group), "timeline": timeline, "objects": timeline_objects.len(), "bytes": bytes, "ranges": restorable, "gaps": gaps,
+        "isLive": is_live(group), "timeline": timeline, "objects": timeline_objects.len(), "bytes": bytes,
+        "ranges": restorable, "gaps": gaps,
         "isDropped": is_dropped,
     });
     (json, text.join("\n"))

@@ -1,4 +1,6 @@
 //! Runs `backup now`, which makes the nodes upload all acknowledged writes to the bucket, and waits for the uploads.
+//!
+//! The records of the directory (the cluster's metadata group) are uploaded too.
 
 use clap::Args;
 use multiraft_proto::cluster::ListGroupsRequest;
@@ -20,7 +22,7 @@ pub(crate) struct NowArgs {
     /// The names or ids of groups; the default is all groups.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     groups: Vec<GroupRef>,
-    /// Upload each group whole, so that its newest point needs no earlier object or key.
+    /// Upload a full copy of each group, so that its newest state can be restored without earlier objects or keys.
     ///
     /// Large groups may need a longer --timeout.
     #[arg(long)]
@@ -66,6 +68,7 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
             }
         }
     }
+    // `left` describes the work that remains undone.
     let left = match (records_upload, failed_count) {
         (Ok(_), 0) => return Ok(()),
         (Err(cause), 0) => format!("the bucket may lack the directory's records: {cause}"),

@@ -1,4 +1,5 @@
-//! Runs the subcommands that create or configure the cluster's directory (its metadata group), and that enrol nodes in it.
+//! Runs the subcommands that create or configure the cluster's directory (its metadata group), and that enrol (register) nodes in
+//! it.
 //!
 //! They are `cluster init`, `adopt`, `set`, `pause`, `resume` and `confirm`.
 
@@ -29,6 +30,7 @@ pub(super) async fn init(
 ) -> Result<(), Failure> {
     print_note(NO_DOWNGRADE_NOTE);
     let adoption = match waiting_node_dir {
+        // Writes the request as a file into the data directory, and waits until the node has executed it.
         Some(dir) => founding_order::order(
             dir,
             &request,
@@ -39,6 +41,7 @@ pub(super) async fn init(
         .map_err(|error| Failure::node("cluster init", error))?,
         None => cluster::init(request.clone(), &connection.options()).await?,
     };
+    // `was_done` means that all nodes were already enrolled. A setting of 0 means that its flag was not given.
     if adoption.was_done && (request.dead_after_millis, request.default_voters) != (0, 0) {
         print_note(
             "note: the directory exists, and keeps its settings: `multiraft cluster set` changes them",
@@ -57,7 +60,8 @@ pub(super) async fn adopt(
     print_adoption("cluster adopt", request.is_dry_run, &adoption, connection)
 }
 
-/// Prints which nodes were enrolled, or would be. Obstacles make a dry run fail, as they would a real run.
+/// Prints which nodes were enrolled, or would be. Fails if the response lists obstacles, which are problems that prevent the
+/// enrolment.
 fn print_adoption(
     what: &'static str,
     is_dry_run: bool,
@@ -74,6 +78,7 @@ fn print_adoption(
         (false, true) => format!("{nodes} would be enrolled, with {group_count_text}"),
         (false, false) => format!("{nodes} {is_or_are} enrolled, with {group_count_text}"),
     };
+    // A conflict is a name or a port that several groups have.
     print_warnings(&adoption.conflicts);
     print_response(what, connection.json, adoption, &text)?;
     if adoption.obstacles.is_empty() {
@@ -104,6 +109,7 @@ pub(super) async fn set(settings: &Settings, connection: &ConnectionArgs) -> Res
     update("cluster set", request, connection).await
 }
 
+/// Sends a change of the cluster's settings, and prints the resulting settings.
 pub(super) async fn update(
     what: &'static str,
     request: UpdateClusterRequest,
@@ -125,6 +131,7 @@ pub(super) async fn update(
     print_changed(what, connection.json, &changed, &text)
 }
 
+/// Confirms that the silent nodes, which have stopped reporting, have failed. The planner may then replace their replicas.
 pub(super) async fn confirm(connection: &ConnectionArgs) -> Result<(), Failure> {
     let directory = Directory::connect("cluster confirm", &connection.options()).await?;
     let request = UpdateClusterRequest {

@@ -1,4 +1,6 @@
 //! Runs `cluster plan`, which shows the replica moves that are in progress, planned or blocked.
+//!
+//! The moves come from the planner, which is part of the directory (the cluster's metadata group).
 
 use clap::{Args, value_parser};
 use indicatif::HumanBytes;
@@ -14,8 +16,8 @@ use crate::cli::{ConnectionArgs, Failure, escape};
 /// The arguments of `multiraft cluster plan`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "The output has the moves under way, the further moves until the cluster is at rest, and the groups \
-    that are blocked then. The subcommand changes nothing.\n\n\
+    after_long_help = "The output has the moves under way, the moves that are planned after them, and the groups \
+    that will still be blocked afterwards. The subcommand changes nothing.\n\n\
     Examples:\n  multiraft cluster plan\n  multiraft cluster plan --without-node 4,5\n  multiraft cluster plan --without-zone b"
 )]
 pub(crate) struct PlanArgs {
@@ -57,6 +59,7 @@ pub(super) async fn plan(args: PlanArgs) -> Result<(), Failure> {
     print_response(what, args.connection.json, &plan, &plan_text(&plan))
 }
 
+/// Renders the plan as a table. Its `moves` are in progress, and its `steps` are the moves that will follow.
 fn plan_text(plan: &PlanResponse) -> String {
     let PlanResponse {
         moves,

@@ -1,6 +1,8 @@
 //! Runs `cluster recover`, which rebuilds the directory (the cluster's metadata group) after it has lost its quorum.
 //!
 //! Without `--confirm` the subcommand only prints a plan. With the plan's confirmation code, it executes that plan.
+//!
+//! The lost nodes are retired: they are removed from the cluster for good, and their ids are never used again.
 
 use clap::{Args, value_parser};
 use multiraft_server_client::cluster::Directory;
@@ -14,7 +16,7 @@ use crate::cli::{ConnectionArgs, Failure, consent};
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "This subcommand is the last resort when a majority of the directory's voters is permanently lost. The \
-    endpoint founds the directory anew from the copies on the other nodes. All nodes that are not in --lost must respond. Groups \
+    endpoint rebuilds the directory from the copies on the other nodes. All nodes that are not in --lost must respond. Groups \
     keep serving meanwhile.\n\n\
     Without --confirm, the subcommand changes nothing. It prints the plan and a confirmation code.\n\n\
     Example:\n  \

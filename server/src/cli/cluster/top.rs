@@ -26,12 +26,14 @@ use crate::cli::{ConnectionArgs, Failure, escape};
 use crate::stop::StopSignals;
 
 const REFRESH_PERIOD: Duration = Duration::from_secs(2);
-/// Upper bound for the lines of the map of groups. If one character stands for several groups, it shows the worst state.
+/// Upper bound for the lines of the health map, which has one character for each group. If the groups do not fit, a character
+/// stands for several of them, and shows their worst state.
 const MAP_LINES: usize = 4;
 /// The width of the screen when the output is a pipe, in columns.
 const PIPE_WIDTH: usize = 100;
+/// A narrower terminal is treated as if it had this width.
 const MIN_TERMINAL_WIDTH: usize = 40;
-/// The width of a node's line without the directory's columns.
+/// The width of a node's line without the columns HEALTH and MODE, which come from the cluster's directory.
 const NODE_LINE_WIDTH: usize = 78;
 /// The symbol, colour and name of each [`Health`], indexed by its value.
 const HEALTH_STYLES: [(&str, AnsiColors, &str); 6] = [
@@ -144,6 +146,7 @@ fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
     Ok(stdout().flush()?)
 }
 
+/// Escapes the text, and gives it the colour of this state if standard output supports colours.
 fn paint(health: Health, text: &str) -> String {
     plain(text)
         .if_supports_color(Stream::Stdout, |text| {
@@ -152,6 +155,7 @@ fn paint(health: Health, text: &str) -> String {
         .to_string()
 }
 
+/// Escapes control characters, so that text from a node cannot control the terminal.
 fn plain(text: &str) -> String {
     escape(text.as_bytes())
 }
@@ -166,6 +170,7 @@ fn group_name(id: u32, name: &str) -> String {
     }
 }
 
+/// Returns all lines of the screen: problems, nodes, replica moves, backup, health map and recent activity.
 fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
@@ -195,6 +200,7 @@ fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
     lines
 }
 
+/// Returns the title of each problem. The first problem is the worst, and also gets its cause and its first remedy.
 fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     let Some(worst) = problems.first() else {
         return vec![paint(Health::Healthy, "All is well")];
@@ -208,6 +214,7 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     let remedy = worst.remedies.iter().take(1);
     let remedy = remedy.flat_map(|remedy| [&remedy.text, &remedy.command]);
     let details = std::iter::once(&worst.cause).chain(remedy);
+    // The details are indented by two columns.
     let details = details.flat_map(|text| wrapped(&plain(text), width - 2));
     let mut lines = title(worst);
     lines.extend(details.map(|line| format!("  {line}")));
@@ -217,6 +224,7 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
 
 /// Returns the line with the backup's lag, or `None` if no responding node has a backup configured.
 fn backup_line(nodes: &[Node]) -> Option<String> {
+    // `silence` is the reason why a node does not respond. It is empty if the node responds.
     let backups = nodes
         .iter()
         .filter(|node| node.silence.is_empty())
@@ -274,6 +282,7 @@ fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
     )
 }
 
+/// Returns the health map: a header with the number of groups in each state, and then the groups' symbols.
 fn map(groups: &[Health], width: usize) -> Vec<String> {
     let groups_per_cell = groups.len().div_ceil(width * MAP_LINES).max(1);
     let mut sorted = groups.to_vec();
@@ -306,6 +315,7 @@ fn map(groups: &[Health], width: usize) -> Vec<String> {
     std::iter::once(header).chain(lines).collect()
 }
 
+/// Returns a bar chart for each metric, the busiest groups, and the latest events.
 fn activity(activity: &Activity, width: usize) -> Vec<String> {
     let series = activity.series.clone().unwrap_or_default();
     let entries_per_fsync = durable_entries(&series)
@@ -321,7 +331,9 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ("entries/fsync", entries_per_fsync),
     ];
     let mut lines = Vec::from(rows.map(|(name, values)| {
+        // The values are ordered newest first. The name, the latest value and the spaces take 26 columns.
         let visible_values = &values[..values.len().min(width - 26)];
+        // A bar has one of eight heights.
         let level_height = visible_values.iter().copied().fold(0.0, f32::max) / 8.0;
         let bar = |value: &f32| {
             "▁▂▃▄▅▆▇█"
@@ -356,6 +368,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ),
         String::new(),
     ]);
+    // At most 12 events are listed. Group id 0 means that the event belongs to no group.
     lines.extend(activity.events.iter().take(12).flat_map(|event| {
         let group = if event.group_id == 0 {
             String::new()

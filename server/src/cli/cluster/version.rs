@@ -1,4 +1,6 @@
 //! Runs `cluster version`, which shows the nodes' versions and whether an upgrade is complete.
+//!
+//! A command format is a version of the encoding of log entries. A group uses a newer format once all its members support it.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -57,7 +57,7 @@ pub(crate) struct BumpArgs {
         conflicts_with = "follow"
     )]
     bump_revision: u64,
-    /// Mark the new revision as compacted, so that watchers list again.
+    /// Mark the new revision as compacted, so that watching clients read all keys again.
     ///
     /// The flag requires --bump-revision.
     #[arg(long, conflicts_with = "follow")]
@@ -82,6 +82,7 @@ impl BumpArgs {
 pub(in crate::cli) type PrintImportResult =
     fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
+/// Runs `group import`. A closed pipe counts as a failure (`loud`), because it may have interrupted the import.
 pub(in crate::cli) async fn import(
     args: ImportArgs,
     bump: BumpArgs,
@@ -101,6 +102,7 @@ pub(super) fn print_import_result(
     print_response("import", args.connection.json, &backup, &text)
 }
 
+/// Creates the group from the snapshot, and adds its other members. With `--follow`, it then copies the etcd's later changes.
 async fn import_and_follow(
     args: ImportArgs,
     bump_revision: u64,
@@ -187,6 +189,7 @@ pub(super) async fn upload(
     Ok(response)
 }
 
+/// Warns if the snapshot has values that exceed the size limit of a request.
 fn warn_of_oversized(response: &ImportResponse) {
     let (count, keys) = (response.oversized_count, &response.oversized_keys);
     if count == 0 {

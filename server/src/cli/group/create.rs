@@ -29,9 +29,9 @@ pub(crate) struct CreateFlags {
     /// A client that can only be given an IP address selects the group by this port.
     #[arg(long, value_name = "PORT", conflicts_with = "more", value_parser = value_parser!(u16).range(1..))]
     port: Option<u16>,
-    /// The least number of zones for the voters of each group.
+    /// The minimum number of zones for the voters of each group.
     ///
-    /// The subcommand fails if the cluster cannot offer them. Without the flag, it uses as many zones as it can.
+    /// The subcommand fails if the cluster has too few zones. Without the flag, it uses as many zones as it can.
     #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=5))]
     zones: Option<u32>,
     #[command(flatten)]
@@ -82,6 +82,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     output_error.map_or(Ok(()), Err)
 }
 
+/// Creates groups on the nodes that the planner chooses.
 async fn create_planned(
     directory: &Directory,
     names: &[&GroupRef],
@@ -89,6 +90,7 @@ async fn create_planned(
     flags: &CreateFlags,
 ) -> Result<(), Failure> {
     let mut settings = flags.policy.update(&args.group, flags.port);
+    // An empty value removes a label, and a new group has none to remove.
     settings.labels.retain(|_, value| !value.is_empty());
     let request = CreateGroupsRequest {
         names: names.iter().map(ToString::to_string).collect(),
@@ -120,6 +122,7 @@ async fn create_planned(
     }
 }
 
+/// Creates one group on the nodes that the operator has chosen, and then applies its settings.
 async fn create_by_hand(
     directory: Option<&Directory>,
     group: &GroupRef,

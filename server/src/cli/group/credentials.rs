@@ -1,4 +1,7 @@
 //! Runs `group credentials`, which issues, rotates and revokes the client certificates of a group's user (its tenant).
+//!
+//! Each certificate has a generation number. A rotation starts the next generation, and a revocation invalidates the older ones.
+//! The directory (the cluster's metadata group) records the valid generations.
 
 mod destination;
 mod formats;
@@ -24,10 +27,10 @@ use crate::cli::{ConnectionArgs, Failure};
 /// The arguments of `multiraft group credentials`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "The certificate is signed on this host. It names the tenant and not the group's name, so it follows a \
-    rename and never opens a later group of that name. It selects its group at any node or load balancer. The cluster needs a \
-    directory.\n\n\
-    To replace a tenant's credentials, issue the next generation with --rotate and deploy it. Then end the former generations \
+    after_long_help = "The certificate is signed on this host. It identifies the tenant, not the group's name, so it survives a \
+    rename and gives no access to a later group of that name. It selects its group at any node or load balancer. The \
+    cluster needs a directory.\n\n\
+    To replace a tenant's credentials, issue the next generation with --rotate and deploy it. Then revoke the former generations \
     with --revoke-older. Both flags together lock out the former credentials at once.\n\n\
     Examples:\n  \
     multiraft group credentials orders --format kubeadm\n  \
@@ -41,7 +44,7 @@ pub(crate) struct CredentialsArgs {
     /// The name or id of the group.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     group: GroupRef,
-    /// The program that takes the credentials.
+    /// The program that will use the credentials.
     ///
     /// The default is `files`.
     #[arg(long, value_enum)]
@@ -83,7 +86,7 @@ pub(crate) struct CredentialsArgs {
     /// Without the flag, the Secrets name no namespace, or kamaji-system for that format.
     #[arg(long, value_name = "NAME", value_parser = parse_dns_label)]
     namespace: Option<String>,
-    /// The name of the tenant's Kubernetes cluster, with which the names of the Secrets begin.
+    /// The name of the tenant's Kubernetes cluster, which is the prefix of the Secrets' names.
     ///
     /// The default is the group's name.
     #[arg(long, value_name = "NAME", value_parser = parse_dns_label)]
@@ -163,6 +166,8 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         on_warnings: print_warnings,
     };
     let (mut files, mut text) = (Vec::new(), Vec::new());
+    // `Request::run` calls `stage` before it changes the cluster, and `publish` afterwards. `Failure::loud` makes a closed pipe a
+    // failure, because the credentials were not delivered.
     let publish = |staged: Staged, group: &GroupRecord, generation| {
         let (title, usage) = (group_title(group), staged.usage());
         text.push(format!(
@@ -199,6 +204,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     print_either(args.connection.json, &json, &text.join("\n"))
 }
 
+/// Warns if the nodes may not check client certificates, or if nothing would compact the history of a group for Kamaji.
 fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
     if args.connection.cert.is_none() {
         print_note(

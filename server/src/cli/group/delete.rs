@@ -1,4 +1,6 @@
 //! Runs `group delete` and `group undelete`.
+//!
+//! The directory is the cluster's metadata group. It keeps a deleted group's data for a day, and then purges (erases) it.
 
 use clap::Args;
 use multiraft_proto::cluster::group_record::State;
@@ -16,7 +18,7 @@ use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "A name selects the group that was last deleted with it. `group list --deleted` shows the ids. The \
-    tenant's certificates open the group again.\n\n\
+    certificates that were issued for the group give access to it again.\n\n\
     Examples:\n  multiraft group undelete orders\n  multiraft group undelete 1000000007 --name orders-old"
 )]
 pub(crate) struct UndeleteArgs {
@@ -43,14 +45,14 @@ pub(crate) struct ForceArgs {
 /// The flags of `multiraft group delete` for a cluster with a directory.
 #[derive(Debug, Default, Args)]
 pub(crate) struct DeleteFlags {
-    /// Delete the data at once, and not after a day.
+    /// Delete the data at once, instead of after a day.
     #[arg(long)]
     now: bool,
     #[command(flatten)]
     force_flag: ForceArgs,
 }
 
-/// Deletes a group. A cluster with a directory (a metadata group) keeps the data for a day, unless `--now` is given.
+/// Deletes a group. A cluster with a directory keeps the data for a day, unless `--now` is given.
 pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), Failure> {
     let (group, options, json) = (&args.group, args.connection.options(), args.connection.json);
     if args.confirm.as_ref() != Some(group) {
@@ -87,6 +89,7 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
     print_response("delete", json, &LeaveResponse {}, &purged_text)
 }
 
+/// Returns the message for a deleted group whose data is still kept.
 fn retained_text(group: &GroupRecord) -> String {
     let (id, time) = (group.group_id, time_until(group.purge_at_millis));
     format!(

@@ -1,4 +1,7 @@
 //! The arguments of `group create`, `list`, `status`, `rename`, `delete`, `join` and `leave`. `operator_args.rs` has more.
+//!
+//! The directory is the cluster's metadata group, and an enrolled node is one that it has registered. Its planner chooses the nodes
+//! of each group, unless the group is pinned. A witness is a member that votes but stores no data.
 
 use clap::Args;
 use multiraft_proto::node::MemberConfig;
@@ -26,7 +29,7 @@ use crate::cli::{ConnectionArgs, NodeArgs};
     --member 1=a:5000 --member 2=b:5000 --member 3=c:5000:witness"
 )]
 pub struct CreateArgs {
-    /// The name of the new group, or an id from 1.
+    /// The name of the new group, or an id of at least 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
     /// The ids of the nodes that host the group, separated by commas.
@@ -96,7 +99,7 @@ pub struct RenameArgs {
 /// The arguments of `multiraft group delete`.
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_long_help = "In a cluster with a directory, the group logs its deletion and then frees its name. Its data is kept \
+    after_long_help = "In a cluster with a directory, the group commits its deletion and then frees its name. Its data is kept \
     for a day, and `group undelete` brings it back.\n\n\
     Without a directory, the data is deleted at once. Any node of the group accepts the request, but a witness \
     needs the group's id instead of its name. \

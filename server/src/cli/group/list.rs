@@ -47,6 +47,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
     };
     let mut listing = directory.list(request).await?;
     let statuses = directory.statuses(&[]).await?;
+    // The survey is the directory's report of the cluster's state. Node id 0 means that there is no leader.
     if directory.survey.leader == 0 {
         print_note("warning: the directory has no leader, so its records may be out of date");
     }
@@ -71,6 +72,7 @@ fn table_text(rows: &[Row]) -> String {
         "group", "name", "members", "leader", "port", "state", "policy", "size", "quota",
     ]);
     for (record, replica) in rows {
+        // The port in the record takes precedence over the one that a replica reports. Port 0 means none.
         let port = record.policy.map_or(0, |policy| policy.port);
         let port = [port, replica.map_or(0, |replica| replica.port)]
             .into_iter()
@@ -94,6 +96,7 @@ fn table_text(rows: &[Row]) -> String {
     fitted(table, &OPTIONAL_IN_LIST)
 }
 
+/// Formats the group's state. The planner never moves a pinned group. A purged group is deleted, and its data is erased.
 fn state_text(record: &GroupRecord) -> String {
     match record.state() {
         State::Creating => "creating".to_owned(),

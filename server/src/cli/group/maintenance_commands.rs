@@ -15,6 +15,7 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
         node_id: args.to,
     });
     let response = admin.transfer_leadership(request);
+    // `Client::answer` waits for the response, at most until the timeout.
     let response = client.answer("transfer", response).await?;
     let text = format!(
         "node {} leads group {} in term {}",
@@ -25,7 +26,8 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
 
 /// Connects to the selected node, and returns the client and the group's id.
 ///
-/// If `--node` is absent and the endpoint has no replica, the cluster's directory (if any) supplies a node that has one.
+/// If `--node` is absent and the endpoint has no replica, the directory (the cluster's metadata group) is asked for a node that has
+/// one.
 async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
     let client = args.node.connect(what).await?;
     if args.node.id.is_none()

@@ -1,4 +1,6 @@
 //! Runs the subcommands that change a group's membership: `promote`, `demote`, `remove`, `add`, `join` and `leave`.
+//!
+//! Before a change that reduces fault tolerance, [`consent`] warns the user and asks for confirmation.
 
 use multiraft_proto::admin::{DemoteMemberRequest, PromoteMemberRequest};
 use multiraft_proto::node::{GroupConfig, JoinRequest, JoinResponse, LeaveRequest, MemberConfig};
@@ -16,6 +18,7 @@ pub(in crate::cli) async fn promote(args: MemberArgs) -> Result<(), Failure> {
         group_id,
         node_id: args.node,
     });
+    // `Client::answer` waits for the response, at most until the timeout.
     let response = client
         .answer("promote", client.admin().promote_member(request))
         .await?;
@@ -65,6 +68,7 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
 
 pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
+    // If the cluster has a directory (a metadata group), the joining node and the other members must all be registered in it.
     adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
@@ -79,6 +83,7 @@ pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
 
 pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let client = args.node.connect("leave").await?;
+    // This also resolves the name of a group that the node has already left, so that the command can be repeated.
     let group_id = client.group_id_or_left(&args.group).await?;
     if !args.delete_group {
         groups::check_not_last(&client, group_id).await?;

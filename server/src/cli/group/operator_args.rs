@@ -151,7 +151,7 @@ pub struct RecoverArgs {
 #[derive(Debug, Clone, Args)]
 #[command(
     after_long_help = "The file has the format of `etcdctl snapshot save`. `multiraft group import` creates a group from \
-    it, and `etcdutl snapshot restore` an etcd. It contains every write that was acknowledged before \
+    it, and `etcdutl snapshot restore` creates an etcd member. The file contains every write that was acknowledged before \
     the call.\n\n\
     The file is written under a temporary name and renamed when it is complete. Only its owner can \
     read it. An existing file is replaced only with --force.\n\n\
@@ -191,7 +191,7 @@ pub struct ExportArgs {
     multiraft group import orders --from http://old:2379 --follow --endpoint a:8080,b:8080,c:8080"
 )]
 pub struct ImportArgs {
-    /// The name of the new group, or an id from 1.
+    /// The name of the new group, or an id of at least 1.
     #[arg(value_name = "GROUP", value_parser = parse_group)]
     pub group: GroupRef,
     /// A snapshot file, or - for standard input.

@@ -1,6 +1,8 @@
 //! Runs the subcommands that control on which nodes a group runs: `group move`, `group manage` and `group pin`.
 //!
 //! The cluster's planner chooses the members of a managed group. It never changes the members of a pinned group.
+//!
+//! The planner is part of the directory, which is the cluster's metadata group.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +19,14 @@ use crate::cli::progress::{WaitArgs, show_progress};
 use crate::cli::record_text::{group_title, lines, placement_text, print_changed, print_warnings};
 use crate::cli::{ConnectionArgs, Failure, consent};
 
-/// Upper bound for the concurrent calls of `group manage`. Each call waits until all nodes have its change.
+/// Upper bound for the concurrent calls of `group manage`. Each call waits until all nodes have applied its change.
 const MAX_CONCURRENT_CALLS: usize = 32;
 
 /// The arguments of `multiraft group move`.
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The planner replaces one voter at a time while the group serves. It continues if the subcommand is \
-    interrupted. A pinned group needs `group manage` first. The group stays there until one of these nodes is \
+    interrupted. A pinned group needs `group manage` first. The group stays on the chosen nodes until one of them is \
     dead, leaving or retired, or until `group manage` lets the planner choose again.\n\n\
     Example:\n  multiraft group move orders --to 4,5,6"
 )]
@@ -44,9 +46,10 @@ pub(crate) struct MoveArgs {
 /// The arguments of `multiraft group manage`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "A group is pinned if it was adopted, or if an operator has chosen or changed its members. The \
-    planner neither moves nor heals a pinned group. A named group also loses the place that `group move` has given it, \
-    and gets back the voters that a command has taken.\n\n\
+    after_long_help = "A group is pinned if it existed before its nodes were enrolled, or if an operator has chosen or \
+    changed its members. The planner neither moves a pinned group nor replaces its failed replicas. For a group that is \
+    given as an argument, the subcommand also cancels the placement of `group move`. It restores the number of voters \
+    if a command has reduced it.\n\n\
     Examples:\n  multiraft group manage orders 7\n  multiraft group manage --all"
 )]
 pub(crate) struct ManageArgs {
@@ -63,7 +66,7 @@ pub(crate) struct ManageArgs {
 /// The arguments of `multiraft group pin`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "The planner neither moves nor heals a pinned group. `group manage` hands it back.\n\n\
+    after_long_help = "The planner neither moves a pinned group nor replaces its failed replicas. `group manage` unpins it.\n\n\
     Example:\n  multiraft group pin orders"
 )]
 pub(crate) struct PinArgs {
@@ -131,6 +134,7 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
                 combined.groups.extend(changed.groups);
                 warnings.extend(changed.warnings);
             }
+            // A failure of the node itself would also affect the remaining groups.
             Err(failure) if failure.is_node_specific() || groups.len() == 1 => {
                 return Err(failure.into());
             }

@@ -39,7 +39,7 @@ impl RetentionArg {
     }
 }
 
-/// The settings that need a directory, which is the cluster's metadata group.
+/// The settings ("policy") of a group that need a directory, which is the cluster's metadata group.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct PolicyArgs {
     /// The number of voters: 1, 3 or 5.
@@ -50,7 +50,7 @@ pub(crate) struct PolicyArgs {
     /// 0 means no limit. With `default`, the nodes' --group-quota applies.
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| choice(text, parse_quota))]
     quota: Option<Choice<u64>>,
-    /// The rate limit at each replica, in request units per second.
+    /// The rate limit at each replica, in request units (about one small put) per second.
     ///
     /// 0 means no limit. With `default`, the nodes' --group-rate applies.
     #[arg(long, value_name = "UNITS", value_parser = |text: &str| choice(text, parse_rate))]
@@ -81,7 +81,8 @@ impl PolicyArgs {
         }
     }
 
-    /// Connects to the cluster's directory. If the cluster has none, returns `None`, or fails if a flag needs one.
+    /// Connects to the cluster's directory. If the cluster has none, this fails when any of these flags is given, and otherwise
+    /// returns `None`.
     pub(super) async fn directory(
         &self,
         what: &'static str,
@@ -140,6 +141,7 @@ fn specific_value<T>(
     }
 }
 
+/// Parses the word `default`, or else a specific value with `parse`.
 fn choice<T>(text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Choice<T>, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("default") {

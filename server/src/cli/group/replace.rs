@@ -1,6 +1,7 @@
 //! Runs `group import --replace`, which replaces an existing group with a new one that has the state of a snapshot.
 //!
-//! The new group takes over the name, credentials and settings of the old one.
+//! The new group takes over the tenant of the old one: its name, credentials and settings. The directory (the cluster's metadata
+//! group) records this takeover.
 
 use clap::Args;
 use multiraft_server_client::GroupRef;
@@ -21,8 +22,8 @@ pub(crate) struct ReplaceArgs {
     /// Replace the data of the existing group GROUP.
     ///
     /// The tenant keeps its name, certificates, policy, labels and port. etcd's users, roles and `auth enable` come from the
-    /// snapshot. The revision rises by at least a billion and is marked
-    /// compacted. The old group serves until the new one has its voters. The flag needs a directory and --confirm.
+    /// snapshot. The revision rises by at least a billion and is marked compacted. The old group serves until the new one has all
+    /// its voters. The flag needs a directory and --confirm.
     #[arg(long, conflicts_with = "follow")]
     pub replace: bool,
     /// The group's name or id again, to confirm the loss of its present data.
@@ -42,6 +43,7 @@ pub(super) async fn replace(
 ) -> Result<(), Failure> {
     let group = &args.group;
     check_confirmed(group, flags.confirm.as_ref())?;
+    // The revision rises by at least `REVISION_GAP`, so that clients never see a revision of the old group again.
     let (bump_revision, source) = (bump.amount()?.max(REVISION_GAP), args.source.source()?);
     let mut directory = Directory::connect("import", &args.connection.options()).await?;
     let (old_group, _) = directory.group(group).await?;
@@ -49,6 +51,7 @@ pub(super) async fn replace(
         target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
+    // The last argument is a further revision that the new group must exceed. There is none here.
     let options = takeover.options(&directory, bump_revision, 0).await?;
     let importer = Importer::at(directory.client().clone()).await?;
     let upload_snapshot = |id| upload(&importer, id, options, &args, &source);

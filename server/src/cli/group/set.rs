@@ -16,7 +16,7 @@ use crate::cli::{ConnectionArgs, Failure, RenameArgs, consent};
 /// The arguments of `multiraft group set`.
 #[derive(Debug, Args)]
 #[command(
-    after_long_help = "Settings that are not given stay as they are. All settings but --port need a directory, and hold on \
+    after_long_help = "Settings that are not given stay as they are. All settings except --port need a directory, and apply to \
     every replica.\n\n\
     Examples:\n  \
     multiraft group set orders --quota 8GiB --rate 500 --retention 5m\n  \
@@ -38,6 +38,7 @@ pub(crate) struct SetArgs {
     connection: ConnectionArgs,
 }
 
+/// Parses a port. `none` gives 0, which removes the group's port.
 fn parse_port(text: &str) -> Result<u16, &'static str> {
     if text.eq_ignore_ascii_case("none") {
         return Ok(0);
@@ -64,6 +65,7 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
         return print_response("set", connection.json, &SetGroupPortResponse {}, &text);
     };
     let request = policy.update(&group, port);
+    // 0 means that `--voters` was not given. Fewer voters reduce fault tolerance, so the user is asked first.
     if request.voters != 0 {
         let risks =
             consent::placement_risks(&directory, &group, request.voters as usize, &[]).await?;

@@ -34,7 +34,8 @@ pub struct KeyArgs {
     pub connection: ConnectionArgs,
 }
 
-/// The default of `--group`. No argument or environment variable can contain NUL, so an empty `--group "$NAME"` stays an error.
+/// The value of `--group` when the flag is absent. It is NUL, which no user can type. An empty default would hide the mistake of
+/// `--group "$NAME"` with an unset variable.
 const NO_GROUP: &str = "\0";
 
 fn parse_optional_group(text: &str) -> Result<GroupRef, String> {
@@ -92,7 +93,7 @@ pub struct GetArgs {
     /// The end of the range to list (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// A prefix match: all keys that start with KEY.
+    /// Select all keys that start with KEY.
     #[arg(long, requires = "key")]
     pub prefix: bool,
     /// The maximum number of keys to list, or 0 for no limit.
@@ -103,13 +104,13 @@ pub struct GetArgs {
     #[arg(long, value_name = "REVISION", default_value_t = 0,
         value_parser = clap::value_parser!(i64).range(0..))]
     pub rev: i64,
-    /// Output of keys without their values.
+    /// Print the keys without their values.
     #[arg(long, conflicts_with = "count_only")]
     pub keys_only: bool,
-    /// Output of only the number of keys.
+    /// Print only the number of keys.
     #[arg(long)]
     pub count_only: bool,
-    /// A read of the node's local state, which is faster but may be stale.
+    /// Read the node's local state, which is faster but may be stale.
     #[arg(long)]
     pub serializable: bool,
     /// Group and node.
@@ -129,7 +130,7 @@ pub struct DelArgs {
     /// The end of the range to delete (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// A prefix match: all keys that start with KEY.
+    /// Select all keys that start with KEY.
     #[arg(long)]
     pub prefix: bool,
     /// Group and node.
@@ -144,8 +145,8 @@ pub struct DelArgs {
     transaction is atomic and runs at one revision. Each flag can be repeated.\n\n\
     A comparison has a target, an operator and an operand. The target is value(KEY), version(KEY), \
     create(KEY), mod(KEY) or lease(KEY). The operator is =, !=, <, >, <= or, except for values, >=. A missing key has \
-    version 0. A lease id is decimal if it is bare and has only digits, and otherwise hexadecimal.\n\n\
-    A request is put KEY VALUE, get KEY or del KEY. A bare VALUE is the rest of the argument. `get` and `del` also take \
+    version 0. A lease id is decimal if it is unquoted and has only digits, and otherwise hexadecimal.\n\n\
+    A request is put KEY VALUE, get KEY or del KEY. An unquoted VALUE is the rest of the argument. `get` and `del` also take \
     --prefix, --from-key, or the end of a range after a quoted key.\n\n\
     Keys, values and numbers can be quoted as in etcdctl. Double quotes take Go's escapes, so \"\\\"a\\\"\" is a key with \
     quotes. If an argument has two possible meanings, a note on standard error says how it was read.\n\n\
@@ -184,7 +185,7 @@ pub struct KeyWatchArgs {
     /// The end of the range to watch (exclusive).
     #[arg(conflicts_with = "prefix")]
     pub end: Option<OsString>,
-    /// A prefix match: all keys that start with KEY.
+    /// Select all keys that start with KEY.
     #[arg(long, requires = "key")]
     pub prefix: bool,
     /// The revision to start from, or 0 for the next change.

@@ -177,6 +177,7 @@ fn optional_key_range(
     }
 }
 
+/// Returns the key and the range end for etcd's API. An empty range end selects a single key.
 fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool) -> (Bytes, Bytes) {
     if prefix {
         prefix_range(key)
@@ -235,6 +236,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
         if response.canceled {
             return Err(Failure::Refused {
                 what: "watch",
+                // `compact_revision` is the oldest revision that can still be watched, or 0 if compaction is not the cause.
                 message: match response.compact_revision {
                     oldest_revision
                         if oldest_revision == 0 || !response.cancel_reason.is_empty() =>

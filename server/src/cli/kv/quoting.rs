@@ -34,12 +34,14 @@ fn unescape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
         "v" => (0x0b, rest),
         "\"" => (0x22, rest),
         "\\" => (0x5c, rest),
+        // Two hexadecimal digits give a byte. Four or eight after `u` or `U` give a Unicode character.
         "x" => split_number(rest, 2, 16)?,
         "u" | "U" => {
             let (code, rest) = split_number(rest, if letter == "u" { 4 } else { 8 }, 16)?;
             bytes.extend_from_slice(char::from_u32(code)?.encode_utf8(&mut [0; 4]).as_bytes());
             return Some(rest);
         }
+        // Any other escape must be three octal digits.
         _ => split_number(text, 3, 8)?,
     };
     bytes.push(u8::try_from(byte).ok()?);

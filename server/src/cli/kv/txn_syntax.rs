@@ -1,7 +1,7 @@
 //! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it, and etcdctl
-//! or this module gives it another meaning. A note on standard error then says how the argument was interpreted.
+//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it with a different
+//! meaning than etcdctl or this module gives it. A note on standard error then says how the argument was interpreted.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -51,6 +51,7 @@ struct Parsed<T> {
 }
 
 impl<T> Parsed<T> {
+    /// Prints the note about the argument `text`, if there is one, and returns the meaning.
     fn print_note_and_take(self, text: &str) -> T {
         if let Some(note) = self.note {
             print_note(&format!("note: `{text}` {note}"));
@@ -108,15 +109,18 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let target = target_named(name)?;
     let (union, operand_text) = read_operand(target, operator, &operand)?;
 
+    // Releases up to 0.3.0 did not have these operators, and read their second character as part of the operand.
     let is_new_operator = matches!(operator, "==" | "<=" | ">=");
     let is_ambiguous = if target == CompareTarget::Value {
         key.is_ambiguous || operand.is_ambiguous || is_new_operator
     } else {
         // Earlier releases accepted only a bare decimal number. etcdctl prints lease ids in hexadecimal.
         let decimal = parse_number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
+        // A single digit has the same value in both bases.
         let may_be_hexadecimal = |id: i64| target == CompareTarget::Lease && id.unsigned_abs() > 9;
         decimal.is_some_and(|id| key.is_ambiguous || may_be_hexadecimal(id))
     };
+    // Earlier releases rejected these abbreviations, so an argument that uses one is never ambiguous.
     let is_short_name = matches!(name, "val" | "ver" | "c" | "m");
     let note = format!(
         "compares the key {} by `{operator}` with {operand_text}",
@@ -206,7 +210,7 @@ fn read_operand(
 fn read_value_operand(operator: &str, value: &Bytes) -> Result<(TargetUnion, String), String> {
     let bound = match operator {
         "<=" => [&value[..], &[0]].concat().into(),
-        // A byte string has a successor, but in general no predecessor.
+        // Appending a zero byte gives the next higher value. In general there is no next lower value.
         ">=" => {
             return Err(
                 "etcd's API has no >= for values: write >, and quote a value that begins with ="

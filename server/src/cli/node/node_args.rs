@@ -1,4 +1,7 @@
 //! The arguments of `multiraft node`. Each subcommand takes its node either as a positional argument or as `--node`.
+//!
+//! The directory is the cluster's metadata group, and an enrolled node is one that it has registered. Its planner moves replicas,
+//! except those of pinned groups. A retired node has left the cluster for good.
 
 use clap::{Args, value_parser};
 
@@ -6,7 +9,8 @@ use crate::cli::progress::WaitArgs;
 use crate::cli::record_text::parse_millis;
 use crate::cli::{ConnectionArgs, NodeArgs};
 
-/// The positional alternative to `--node`. The field of that flag must be called `id`.
+/// The positional alternative to `--node`. The struct that declares `--node` must name its field `id`, to which `conflicts_with`
+/// refers.
 #[derive(Debug, Default, Args)]
 pub(crate) struct NodeArgument {
     /// The id of the node, instead of --node.
@@ -15,6 +19,7 @@ pub(crate) struct NodeArgument {
 }
 
 impl NodeArgument {
+    /// Returns the positional node id, or else the value of `--node`.
     pub(super) fn or(&self, flag: Option<u32>) -> Option<u32> {
         self.node.or(flag)
     }
@@ -93,7 +98,7 @@ pub struct DrainArgs {
 #[derive(Debug, Args)]
 #[command(
     after_long_help = "The node gets no new replicas, and its replicas are not replaced while it is down. The maintenance \
-    ends after its time, or with `node activate`.\n\n\
+    ends after the time in --for, or with `node activate`.\n\n\
     Example:\n  multiraft node maintain 3 --for 2h"
 )]
 pub(crate) struct MaintainArgs {
@@ -109,7 +114,7 @@ pub(crate) struct MaintainArgs {
 #[command(
     after_long_help = "In a cluster with a directory, the planner replaces each replica of the node before it removes that \
     replica. The subcommand waits until the node is retired and empty. It fails if the remaining groups cannot move, for \
-    example because they are pinned. The node stays leaving then, until `node activate`.\n\n\
+    example because they are pinned. The node then stays in the mode `leaving`, until `node activate`.\n\n\
     Without a directory, the node is removed from its groups and not replaced. It need not be running. The \
     subcommand queries the endpoints, their peers, and the peers of \
     those.\n\n\

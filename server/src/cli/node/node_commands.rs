@@ -2,6 +2,8 @@
 //!
 //! The directory (the cluster's metadata group) stores a mode for each node: active, maintenance, leaving or retired. The API
 //! calls that mode `Wish`.
+//!
+//! The directory's planner moves replicas off a leaving node. A node is silent if it has stopped reporting to the directory.
 
 use indicatif::HumanBytes;
 use multiraft_proto::admin::{DrainRequest, RemoveMemberResponse};
@@ -48,6 +50,7 @@ fn mode_lines(changed: &Changed) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
+/// Marks a node as leaving. Without `--no-wait`, waits until its replicas have moved and it is retired.
 pub(in crate::cli) async fn decommission(
     Decommission { node: args, wait }: Decommission,
 ) -> Result<(), Failure> {
@@ -95,6 +98,7 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
         output_error = output_error.take().or(printed.err());
     };
     let options_without_warnings = connection.options().quiet();
+    // Collects the status of the endpoints and their peers, to find the groups that would lose fault tolerance.
     if let Ok(mut survey) = Survey::of(&options_without_warnings).await {
         groups::ask_peers(&mut survey, node, &options_without_warnings).await;
         let replicas = survey.statuses.iter().flat_map(|status| &status.groups);
@@ -159,6 +163,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
 
 fn row(node: &NodeState) -> [String; 9] {
     let record = node.record.clone().unwrap_or_default();
+    // The time is rounded down to whole seconds.
     let silence = time_text(node.silence_millis / 1000 * 1000);
     let health = match node.health() {
         _ if record.wish() == Wish::Retired => String::new(),
@@ -188,6 +193,7 @@ fn row(node: &NodeState) -> [String; 9] {
     ]
 }
 
+/// Returns the text below the table of nodes. The survey is the directory's report of the cluster's state.
 fn summary(survey: &SurveyResponse) -> String {
     let voters = survey
         .directory
@@ -198,6 +204,7 @@ fn summary(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return format!("{count}. The directory is on {voters}, and has no leader.");
     }
+    // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that the planner has stopped.
     let planner = if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
         "\nThe planner is paused: `multiraft cluster resume` starts it."
     } else if !survey.guarded_cells.is_empty() {

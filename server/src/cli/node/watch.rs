@@ -49,7 +49,7 @@ pub(crate) struct Watch {
     pub argument: NodeArgument,
     /// The id of the node to watch.
     ///
-    /// The default is the first endpoint that responds. An enrolled endpoint reaches every node of its cluster.
+    /// The default is the first endpoint that responds. In a cluster with a directory, one endpoint reaches every node.
     #[arg(long = "node", value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     pub id: Option<u32>,
     /// The names or ids of the groups whose events are shown, separated by commas.
@@ -82,6 +82,7 @@ impl Watch {
                 .groups
                 .iter()
                 .any(|group| group.to_string() == group_id),
+            // An event without a group passes `--group` only if `--kind` selects it.
             None => is_selected_kind,
         };
         let is_recent = |since: &Timestamp| {

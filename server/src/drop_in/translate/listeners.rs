@@ -14,7 +14,8 @@ use crate::drop_in::flags::Flags;
 use crate::drop_in::url::{Url, listeners};
 
 const CLIENT_PORT: u16 = 2379;
-/// The names of the TLS flags for clients or for peers: certificate, key, CA, CRL, client authentication and self-signing.
+/// The names of the TLS flags for clients or for peers: certificate, key, CA, CRL, client authentication and self-signing. Each
+/// name includes its two dashes for messages, so `[2..]` removes them for a lookup.
 type TlsFlags = [&'static str; 6];
 const CLIENT_TLS: TlsFlags = [
     "--cert-file",
@@ -34,6 +35,7 @@ const PEER_TLS: TlsFlags = [
 ];
 
 impl Setup {
+    /// Sets the listeners for clients and metrics, the advertised address, and their certificates.
     pub(super) fn set_client_listeners(
         &mut self,
         flags: &Flags,
@@ -62,6 +64,7 @@ impl Setup {
         }
 
         let first_listener = member.listeners[0].clone();
+        // The node advertises a TCP address, preferably one with the same scheme as its first listener.
         let api_url = advertised
             .iter()
             .filter(|url| !url.is_unix())
@@ -80,6 +83,7 @@ impl Setup {
         if tls_listeners.is_empty() {
             return self.warn_of_unused_tls_flags(flags, CLIENT_TLS);
         }
+        // If only additional Unix sockets need TLS, missing certificates disable those sockets instead of preventing the start.
         let is_tls_optional = !first_listener.has_tls && tls_listeners.into_iter().all(is_unix);
         match self.certificates(
             flags,
@@ -97,6 +101,7 @@ impl Setup {
         Ok(())
     }
 
+    /// Sets the listeners for peers, the announced Raft address, and their certificates.
     pub(super) fn set_peer_listeners(
         &mut self,
         flags: &Flags,
@@ -123,6 +128,7 @@ impl Setup {
             .into_iter()
             .map(to_address_and_tls)
             .collect();
+        // The listener that best matches the announced URL comes first. Only a failure to bind the first one is fatal.
         let mismatch_rank = |(address, has_tls): &(PeerAddress, bool)| {
             (
                 address.port != announced.port,
@@ -134,6 +140,7 @@ impl Setup {
         member.peer_ports.aliases = self.cluster.aliases();
 
         let tls = self.peer_certificates(flags, &urls);
+        // If the first listener needs no TLS, missing certificates disable the other ones instead of preventing the start.
         if let (Err(error), true, [(_, false), ..]) = (
             &tls,
             member.peer_ports.has_tls(),
@@ -166,6 +173,7 @@ impl Setup {
         Ok(())
     }
 
+    /// Returns the peer certificate files, and the checks that the certificate of a connecting peer must pass.
     fn peer_certificates(
         &mut self,
         flags: &Flags,

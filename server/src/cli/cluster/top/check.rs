@@ -20,6 +20,7 @@ pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
 ///
 /// A partitioned node would report an outage of groups that the other endpoints still serve.
 async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
+    // `silence` is the reason why a node does not respond. It is empty if the node responds.
     let responding_nodes = |view: &View| {
         view.overview
             .nodes
@@ -42,7 +43,9 @@ async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
     Ok(best_view)
 }
 
+/// Returns a message if a group cannot accept writes, or if the directory (the cluster's metadata group) has no leader.
 fn describe_outage(View { overview, survey }: &View) -> Option<String> {
+    // `unpack` decodes each group's id and health. A stopped group has a leader but rejects writes, for example at its quota.
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
     match leaderless.count() + overview.stopped_groups as usize {

@@ -1,4 +1,7 @@
 //! Formats the lines of `top` that come from the directory (the cluster's metadata group): zones, moves and blocked groups.
+//!
+//! The directory's planner moves replicas between nodes. The survey is the directory's report of the cluster's state. `Wish` is the
+//! API's name for a node's mode: active, maintenance, leaving or retired.
 
 use std::collections::BTreeMap;
 
@@ -40,10 +43,12 @@ pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Ve
     lines
 }
 
+/// Returns the line with the directory's leader and the state of the planner.
 fn leader_line(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return paint(Health::NoLeader, "DIRECTORY without a leader");
     }
+    // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that the planner has stopped.
     let planner = if !survey.guarded_cells.is_empty() {
         paint(Health::NoLeader, "stopped by a mass failure")
     } else if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
@@ -71,6 +76,7 @@ pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
     lines
 }
 
+/// Returns a heading with the total `count`, and the first rows. Returns nothing if `count` is 0.
 fn section(title: &str, count: u32, rows: impl Iterator<Item = String>) -> Vec<String> {
     if count == 0 {
         return Vec::new();

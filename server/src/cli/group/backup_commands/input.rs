@@ -14,6 +14,7 @@ use crate::cli::Failure;
 const PART_BYTES: u64 = 256 << 10;
 /// The number of leading bytes that are inspected. They cover every signature below.
 const HEAD_BYTES: u64 = 512;
+/// The signature at the start of a gzip stream.
 const GZIP: &[u8] = b"\x1f\x8b";
 /// The rejected formats: the signature's offset, the signature, the name, and a command that unpacks to standard output.
 const ARCHIVES: [(usize, &[u8], &str, &str); 7] = [
@@ -56,12 +57,14 @@ fn send_blocking(path: &Path, parts: &Parts) -> io::Result<()> {
         if input.by_ref().take(PART_BYTES).read_to_end(&mut data)? == 0 {
             return Ok(());
         }
+        // The channel is closed once the node has responded. The caller reports that response.
         if parts.blocking_send(data_part(data)).is_err() {
             return Ok(());
         }
     }
 }
 
+/// Opens the input, and decompresses it if it is gzip. Fails for the formats in [`ARCHIVES`].
 fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     let (mut head, mut input) = if is_stdin(path) {
         peek(io::stdin())?

@@ -24,7 +24,9 @@ pub(super) enum Existing {
 pub(super) struct Staged {
     /// The temporary path and the final path of each file.
     files: Vec<(TempPath, PathBuf)>,
+    /// The Secrets, if they go to standard output instead of files.
     stdout_text: Option<String>,
+    /// See [`Self::usage`].
     usage: String,
 }
 
@@ -70,6 +72,7 @@ impl Staged {
                 existing_path.display()
             )));
         }
+        // The colon ends the line that the caller has begun with the credentials' name.
         let (mut files, mut lines) = (Vec::new(), vec![":".to_owned()]);
         for (path, text) in contents {
             let parent = path.parent().unwrap_or(dir);

@@ -1,4 +1,6 @@
 //! Renders client credentials as the files, Kubernetes Secrets and settings that kubeadm, Cluster API and similar tools expect.
+//!
+//! A tenant is the user of one group, which here is usually a Kubernetes cluster.
 
 use std::path::Path;
 
@@ -18,10 +20,10 @@ const PKI_FILES: [&str; 3] = [
 ];
 /// The directory at which the control plane of a vCluster mounts its Secret.
 const VCLUSTER_MOUNT: &str = "/etc/multiraft";
-/// The default namespace of Kamaji's Secret. A `DataStore` has no namespace itself, so it must name that of its Secret.
+/// The default namespace of Kamaji's Secret. A `DataStore` has no namespace itself, so it must name the namespace of its Secret.
 const KAMAJI_NAMESPACE: &str = "kamaji-system";
 
-/// The program that takes the credentials.
+/// The program that will use the credentials.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
     /// PEM files for any etcd client.
@@ -94,6 +96,7 @@ impl Bundle {
         names.into_iter().zip(texts.map(String::clone)).collect()
     }
 
+    /// Builds a Kubernetes Secret of the type `kind`.
     fn secret(&self, name: &str, kind: &str, entries: &[(&str, String)]) -> Value {
         let entries: Value = entries.iter().cloned().collect();
         let mut secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": kind, "stringData": entries});
