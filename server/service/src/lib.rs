@@ -10,12 +10,12 @@
 //! | [`node`] | Opens the data directory, and wires and stops the parts |
 //! | [`api`] | gRPC services and HTTP pages |
 //! | `peers` | The requests of other nodes |
-//! | `console` | The nodes' reports, and their diagnosis |
+//! | `console` | The web console's data: each node's status report, and the problems found in them |
 //! | `net` | Listeners, dispatch of requests, forwarding to peers |
 //! | `operations` | The procedures that handlers call |
 //! | `tasks` | Background maintenance of groups |
 //! | `backup` | Uploads to the bucket of the continuous backup |
-//! | `cluster` | Enrolment, the directory's leader, and the moves of replicas |
+//! | `cluster` | The directory (the cluster's metadata): joining it, leading it, and moving replicas |
 //! | [`groups`] | The path from a handler to a group's log and state |
 //! | [`access`] | Certificates, tokens and the audit log |
 //! | [`admission`] | Budgets, rate limits and concurrency limits |

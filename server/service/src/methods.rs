@@ -6,6 +6,8 @@
 //! 2. Add a row to [`SERVICES`]. A test fails without one.
 //! 3. Write the handler in `api/`. A group's data is reached through `Gate`, which applies the admission checks.
 //! 4. Register a new service in `api/router.rs`.
+//!
+//! The directory is the Raft group that holds the cluster's metadata. A cluster can run without one.
 
 use std::sync::LazyLock;
 
@@ -38,10 +40,11 @@ const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 /// | `Auth` | none | no | the address | yes | no |
 /// | `GroupRoot` | none | yes | the address | no | no |
 /// | `Membership` | operator | yes | the address | no | no |
-/// | `Node`, `Admin` | as given | unless for readers | the address | no | no |
+/// | `Node`, `Admin` | as given | unless the role is `Read` | the address | no | no |
 /// | `Local`, `Reflection` | none | no | the address | no | no |
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// A method of etcd's `KV` service.
     Keys,
     Lease,
     Watch,
@@ -55,6 +58,7 @@ pub(crate) enum Kind {
     Membership,
     /// A method of the Node API. It reports a timeout as `DEADLINE_EXCEEDED`, while all other kinds use etcd's timeout error.
     Node(Role),
+    /// A method of the node's own services, with the role that it needs.
     Admin(Role),
     /// A method whose handler does all checks. HTTP pages and unknown services are of this kind too.
     Local,
@@ -66,9 +70,11 @@ pub(crate) enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shape {
     Unary,
+    /// Only the server streams.
     Responses,
     /// Only the client streams. It may send gigabytes and must wait for the disk, so its stream is not read ahead.
     Upload,
+    /// Both sides stream.
     Duplex,
 }
 
@@ -93,6 +99,7 @@ struct Service {
     methods: &'static [Method],
 }
 
+/// All services and their methods.
 const SERVICES: &[Service] = &[
     Service {
         name: "etcdserverpb.KV",
@@ -320,6 +327,7 @@ const fn duplex(name: &'static str, kind: Kind) -> Method {
     row(name, kind, Shape::Duplex)
 }
 
+/// The rows by gRPC path, such as `/etcdserverpb.KV/Put`.
 static BY_PATH: LazyLock<FxHashMap<String, Method>> = LazyLock::new(|| {
     let rows = |service: &'static Service| {
         let methods = service.methods.iter();
@@ -336,6 +344,7 @@ impl Method {
         }
     }
 
+    /// Marks the method as one that changes nothing.
     const fn reading(self) -> Self {
         Self {
             is_read: true,
@@ -343,6 +352,7 @@ impl Method {
         }
     }
 
+    /// Sets the method's paths in the JSON gateway.
     const fn at(self, gateway: &'static [&'static str]) -> Self {
         Self { gateway, ..self }
     }

@@ -13,15 +13,17 @@ use super::certificate::{ClientCertificate, ClientNames};
 /// At most one entry is written per second. It includes the number of refusals since the previous entry.
 pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
     static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
+    // `pass` counts this refusal, and returns the count if an entry may be written now.
     if let Some(refusals) = REFUSALS.pass() {
         let method = path.rsplit('/').next().unwrap_or_default();
+        // The client chooses the path, so only its start is logged.
         let call: String = method.chars().take(64).collect();
         let (client, from) = caller(extensions);
         tracing::info!(target: "audit", call, outcome = "refused", client, from, refusals);
     }
 }
 
-/// Returns the name and the address of a request's client.
+/// Returns the name and the address of a request's client. A client with only a tenant's certificate is named `tenant-ID`.
 pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
     let names = ClientNames::of(extensions).ok().flatten();
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);

@@ -69,7 +69,9 @@ pub struct ClientNames {
 /// A client's parsed certificate. It is parsed once per connection, and added to the extensions of each request.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate(
+    /// The names, or the error that prevented their parsing.
     Arc<Result<ClientNames, X509Error>>,
+    /// The expiry time, in seconds since 1970.
     Option<i64>,
     Option<Tenant>,
 );
@@ -127,6 +129,7 @@ impl ClientCertificate {
     /// An unparsable certificate never expires, but its requests are refused.
     pub fn valid_for(&self) -> Duration {
         let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);
+        // The time on which the cluster's nodes agree.
         let now = multiraft_kv::clock::agreed();
         Duration::from_secs(end).saturating_sub(now)
     }
@@ -149,6 +152,7 @@ impl ClientNames {
         Ok(Some(names))
     }
 
+    /// Parses the names in a DER certificate, and stores its tenant information in `tenant`.
     fn read_with(certificate: &[u8], tenant: &mut Option<Tenant>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
         let common = certificate.subject().iter_common_name().last(); // Go, and so etcd, uses the last one
@@ -172,6 +176,7 @@ impl ClientNames {
                 GeneralName::URI(TENANT_URI) => is_tenant = true,
                 GeneralName::URI(uri) => {
                     let claim = TenantClaim::parse(uri).transpose()?;
+                    // A certificate may name at most one tenant.
                     if claim
                         .is_some_and(|claim| tenant.replace(Tenant { claim, user: None }).is_some())
                     {
@@ -179,6 +184,7 @@ impl ClientNames {
                     }
                 }
                 GeneralName::Invalid(..) => return Err(X509Error::InvalidExtensions),
+                // Other kinds of name, such as IP addresses, grant nothing.
                 _ => {}
             }
         }

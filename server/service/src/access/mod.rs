@@ -33,7 +33,9 @@ pub type SharedAccess = watch::Sender<Arc<Access>>;
 pub struct Access {
     /// Whether every call needs a certificate or a token. If false, only the calls that require a role need one.
     pub needs_identity: bool,
+    /// The role on this node of each client name.
     roles: Roles,
+    /// The names that may access the keys of all groups. `*` stands for every certificate that has no role.
     clients: Vec<String>,
     /// Client names by the SHA-256 hash of their token. Hashing keeps the lookup time from revealing anything about a token.
     tokens: BTreeMap<[u8; 32], ClientCertificate>,
@@ -59,7 +61,7 @@ impl Access {
         self.roles.get(name?).copied()
     }
 
-    /// Checks that a client that is not restricted to one group may access the keys of all groups.
+    /// Checks that a client may access the keys of all groups. Call this only for a client whose certificate names no group.
     pub(crate) fn check_keys(&self, names: &ClientNames) -> Result<(), Status> {
         let name = names.common.as_deref();
         let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
@@ -96,6 +98,7 @@ fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, Cer
     let text = decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     for (line, number) in text.lines().zip(1..) {
         let is_valid = match line.split_whitespace().collect::<Vec<_>>()[..] {
+            // Blank lines and comments are skipped. Each token may appear only once.
             [] => true,
             [first, ..] if first.starts_with('#') => true,
             [name, token] if token.len() >= MIN_TOKEN_BYTES => tokens

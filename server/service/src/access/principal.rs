@@ -17,7 +17,9 @@ use crate::methods::is_grpc;
 /// How long a connection may stay unidentified if every call needs an identity.
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The credentials that the client of one connection has presented.
 pub(crate) struct Principal {
+    /// The node's access rules, or `None` if every client has all rights.
     access: Option<SharedAccess>,
     certificate: Option<ClientCertificate>,
     /// The hashes of the valid tokens that the client has presented on this connection.
@@ -53,6 +55,7 @@ impl Principal {
         match named.or(self.certificate.as_ref()) {
             Some(named) => drop(request.extensions_mut().insert(named.clone())),
             None if access.needs_identity && is_grpc(request) => return Err(unknown()),
+            // The request stays anonymous. Its handler decides whether that suffices.
             None => {}
         }
         Ok(())
@@ -77,6 +80,7 @@ impl Principal {
                         && self.tokens.lock().is_empty()
                 };
                 tokio::select! {
+                    // New rules are compared with the old ones below.
                     _ = rules.changed() => {}
                     () = tokio::time::sleep(ANONYMOUS_TIMEOUT), if is_anonymous() => if is_anonymous() { return },
                 }
@@ -89,6 +93,7 @@ impl Principal {
         }
     }
 
+    /// Returns whether the new rules remove or rename one of the client's tokens, or take a role or the access to keys away.
     fn loses_access(&self, old: &Access, new: &Access) -> bool {
         let tokens = self.tokens.lock();
         let names = tokens.iter().map(|token| {

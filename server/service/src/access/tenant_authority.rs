@@ -3,6 +3,9 @@
 //! All tenant CAs have the same subject. The CA's key identifier, which each issued certificate repeats, names the tenant.
 //! A tenant controls every byte of the certificates that it issues. The identifier is trustworthy only because it selects the
 //! one public key that must verify the signature. No other name in the certificate grants a right on the node.
+//!
+//! A tenant is the owner of one group. The generation of its credentials rises each time they are rotated. The directory, which
+//! holds the cluster's metadata, assigns the tenant ids.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -39,6 +42,7 @@ pub fn key_identifier(directory_id: u64, tenant_id: u32, generation: u32) -> Vec
     .concat()
 }
 
+/// Reverses [`key_identifier`].
 fn parse_identifier(bytes: &[u8]) -> Option<TenantClaim> {
     let (directory_id, rest) = bytes.split_first_chunk()?;
     let (tenant, generation) = rest.split_first_chunk()?;
@@ -53,6 +57,7 @@ fn parse_identifier(bytes: &[u8]) -> Option<TenantClaim> {
 pub(super) fn issuing_tenant(
     certificate: &X509Certificate,
 ) -> Option<Result<TenantClaim, X509Error>> {
+    // The first two bytes are the tag and the length of the outer sequence.
     (certificate.issuer().as_raw().get(2..) == Some(SUBJECT)).then(|| {
         let claim = certificate.iter_extensions().find_map(|extension| {
             match extension.parsed_extension() {
@@ -76,6 +81,7 @@ pub(crate) trait TenantKeys: Debug + Send + Sync {
 #[derive(Debug)]
 pub(super) struct TenantVerifier {
     inner: Arc<dyn ClientCertVerifier>,
+    /// The names that a client's certificate may have.
     names: HostCheck,
     keys: Option<Arc<dyn TenantKeys>>,
     /// The issuers that the server advertises. Go's TLS library withholds a certificate whose issuer is not listed.
@@ -83,6 +89,7 @@ pub(super) struct TenantVerifier {
 }
 
 impl TenantVerifier {
+    /// Wraps `inner`. Returns it unchanged if there are no tenant keys and all names are allowed.
     pub fn around(
         inner: Arc<dyn ClientCertVerifier>,
         names: HostCheck,

@@ -22,6 +22,7 @@ use crate::config::TlsPolicy;
 #[derive(Clone)]
 pub struct Certificates(Arc<Renewed<InUse>>);
 
+/// The server's TLS configuration, and its verifier for client certificates if it has a client CA.
 type InUse = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
 
 /// How to treat a client without a certificate when a client CA is configured.
@@ -42,6 +43,7 @@ impl Certificates {
         Self::open_with(files, uncertified, TlsPolicy::default(), None)
     }
 
+    /// Like [`Self::open`], with a TLS policy and the public keys of the tenants' own CAs.
     pub(crate) fn open_with(
         files: CertificateFiles,
         uncertified: Uncertified,
@@ -93,7 +95,7 @@ impl Certificates {
         }
     }
 
-    /// Returns the server certificate in use, as DER.
+    /// Returns the certificate that the server currently presents, as DER.
     pub fn shown(&self) -> Vec<u8> {
         self.0.shown()
     }
@@ -160,6 +162,7 @@ pub(crate) fn handshake_failure(error: &TlsError) -> String {
     format!("{error}: {advice}")
 }
 
+/// Returns whether the policy allows a cipher suite.
 fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
     if suite.tls13().is_some() {
         return !policy.refuses_tls13;
@@ -172,6 +175,7 @@ fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
         && (policy.cipher_suites.is_empty() || policy.cipher_suites.iter().any(is_named))
 }
 
+/// Builds the TLS configuration from the loaded certificates. `files` serves only to name the faulty file in an error.
 fn server_config(
     files: &CertificateFiles,
     found: transport::Certificates,

@@ -29,6 +29,7 @@ use super::{Cost, Tenants};
 
 /// Frames per request unit. Balances are counted in frames.
 const UNIT_FRAMES: u32 = 16;
+/// One request unit (see [`Cost`]), as an amount of balance.
 const UNIT: i64 = UNIT_FRAMES as i64;
 /// The balance of a new connection.
 const INITIAL_BALANCE: i64 = 64 * UNIT;
@@ -39,8 +40,8 @@ const THROTTLED_BALANCE: i64 = 4 * UNIT;
 const MAX_BALANCE: i64 = 1024 * UNIT;
 /// A connection gains one frame per interval, for its pings and probes. This equals four units per second.
 const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
-/// The largest single charge to a rate-limited address. The token bucket would forgive a larger debt, and the balance may rise
-/// during the wait.
+/// The largest single charge to a rate-limited address. The token bucket caps its debt, so part of a larger charge would be lost.
+/// The balance may also rise during the wait, which makes further charges unnecessary.
 const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
 /// Bytes per unit, for a message whose decoding is not charged to a group.
 const DECODED_BYTES: usize = 8 << 10;
@@ -48,17 +49,20 @@ const DECODED_BYTES: usize = 8 << 10;
 const CONTROL_BYTES: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES: usize = 16 << 10;
-/// Message bytes charged to a group that refund one frame of decoding time. The refund is at most half of the group's charge.
+/// For this many message bytes that were charged to a group, up to one frame of decoding time is refunded to the connection. The
+/// refund is thus at most half of the group's charge.
 const COVERED_BYTES: usize = 128;
-/// Bytes of served data that earn one frame.
+/// Bytes of served data for which the balance is credited one frame.
 const DATA_BYTES: usize = 4 << 10;
 /// Thread time per unit, as in [`Cost::of_time`].
 const UNIT_TIME: Duration = Duration::from_micros(100);
 
+/// Converts a count to an amount of balance. It saturates at `i32::MAX`, so that sums cannot overflow.
 fn signed(count: usize) -> i64 {
     i32::try_from(count).unwrap_or(i32::MAX).into()
 }
 
+/// Converts thread time to frames.
 fn frames_of(time: Duration) -> i64 {
     let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
     signed(usize::try_from(frames).unwrap_or(usize::MAX))
@@ -66,7 +70,9 @@ fn frames_of(time: Duration) -> i64 {
 
 /// Charges an address for each new connection.
 pub(crate) struct ConnectionRate {
+    /// The owner of each address's rate limit.
     tenants: Arc<Tenants>,
+    /// The cost of one connection, in request units.
     units: u32,
     lane: AddressLane,
 }
@@ -150,6 +156,7 @@ impl FrameCredit {
 
     /// Credits the frames with which a client acknowledges `bytes` bytes of a response.
     pub fn on_response(&self, bytes: usize) {
+        // Three frames for any piece of a response, and more for a large one.
         self.add(3 + signed(bytes / DATA_BYTES));
     }
 }
@@ -201,6 +208,7 @@ impl Frames {
         };
         let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
         heads
+            // Each frame counts once. A large frame that is not DATA counts more, because its payload must be parsed.
             .map(|head| 1 + usize::from(head.kind != DATA) * head.payload_bytes / CONTROL_BYTES)
             .sum()
     }
@@ -211,6 +219,7 @@ pub(crate) struct FrameLimiter {
     balance: Arc<FrameCredit>,
     frames: Frames,
     from: IpAddr,
+    /// The owner of each address's rate limit.
     tenants: Arc<Tenants>,
     /// The time up to which the periodic refill was credited.
     refilled_at: Instant,

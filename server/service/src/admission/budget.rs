@@ -20,6 +20,7 @@ pub struct Budget<K> {
     limit: AtomicUsize,
     /// The amount that each holder may reserve even if the budget is exhausted.
     floor: usize,
+    /// The current reservations.
     taken: Mutex<Taken<K>>,
 }
 
@@ -92,11 +93,13 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         *self.taken.lock().by_holder.get(&holder).unwrap_or(&0)
     }
 
+    /// Returns whether one holder may have `own` reserved while all holders together have `total`.
     fn fits(&self, own: usize, total: usize) -> bool {
         if own <= self.floor || total <= self.max_per_holder() {
             return true;
         }
-        // The allowance falls with the square of what the other holders have left of the last quarter.
+        // The holder's allowance is `free² / limit`, and at least 1. `free` is the part of the last quarter that other holders
+        // have not reserved.
         let [own, total, limit] = [own, total, self.limit()].map(|amount| amount as u128);
         total <= limit && own <= ((limit - total + own).min(limit / 4).pow(2) / limit).max(1)
     }
@@ -149,6 +152,7 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         }
     }
 
+    /// Adds `more` to the reservation if `fits` accepts the holder's new amount and the new total.
     fn add_if(&mut self, more: usize, fits: impl Fn(&Budget<K>, usize, usize) -> bool) -> bool {
         if more == 0 {
             return true;

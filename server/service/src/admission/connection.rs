@@ -1,6 +1,8 @@
 //! Tracks the calls and memory that one connection uses, and decides when to close an idle, slow or flooding connection.
 //!
 //! A call and its request's memory are counted from the first header until the last byte of the response is sent.
+//!
+//! A period is the interval between two checks of [`ConnectionUsage::monitor`].
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -37,9 +39,11 @@ const MAX_UNSENT_REFUSALS: usize = 1024;
 /// The budgets that all connections share. Their holders are client addresses.
 #[derive(Debug)]
 pub(crate) struct ConnectionBudgets {
+    /// Slots for open calls, except for long-lived streams.
     calls: Arc<Budget<IpAddr>>,
     /// Slots for long-lived streams, which stay open for hours. In the budget for calls, idle watches could crowd out writes.
     streams: Arc<Budget<IpAddr>>,
+    /// The bytes of requests that are being received.
     uploads: Arc<Budget<IpAddr>>,
     /// The size of the largest message that a service accepts.
     message_bytes: usize,
@@ -47,17 +51,22 @@ pub(crate) struct ConnectionBudgets {
 
 /// The resource usage of one connection.
 pub(crate) struct ConnectionUsage {
+    /// The credit that limits the connection's frames. See [`super::address`].
     pub balance: Arc<FrameCredit>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
+    /// This connection's own limit for request bytes.
     uploads: Arc<Budget<()>>,
+    /// This connection's own limit for long-lived streams.
     streams: Arc<Budget<()>>,
     /// The token of the current period. A response that starts to wait for the client holds a clone, so a token that is still
     /// alive shows that a response from that period is unread.
     period: Mutex<Arc<()>>,
+    /// The number of calls that were opened in the current period.
     calls: AtomicU64,
     /// Each refusal holds a clone until it is sent, so the reference count is the number of unsent refusals.
     refusals: Arc<()>,
+    /// Notified when more than [`MAX_UNSENT_REFUSALS`] refusals are unsent.
     flooded: Notify,
 }
 
@@ -78,7 +87,9 @@ type Slot = (Reservation<IpAddr>, Option<Reservation<()>>);
 /// The resource usage of one open call.
 pub(crate) struct OpenCall {
     usage: Arc<ConnectionUsage>,
+    /// The call's slot or, for a refused call, a clone of `ConnectionUsage::refusals`.
     slot: Result<Slot, Arc<()>>,
+    /// The request's memory, reserved in its connection's budget and in its address's budget.
     request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The largest number of bytes that the request has tried to reserve.
     bytes: AtomicUsize,
@@ -153,7 +164,7 @@ impl ConnectionUsage {
     }
 
     /// Checks the connection once per `period`, and completes when it must be closed. Call this before the
-    /// connection has any calls.
+    /// connection has any calls. `written` counts the bytes sent to the client, and each check resets it.
     pub fn monitor(
         self: Arc<Self>,
         period: Duration,
@@ -161,6 +172,7 @@ impl ConnectionUsage {
     ) -> impl Future<Output = CloseReason> {
         let idle_references = Arc::strong_count(&self);
         async move {
+            // The tokens of past periods, from the oldest one that still has an unread response.
             let (mut earlier, mut idle) = (VecDeque::<Weak<()>>::new(), 0);
             while tokio::time::timeout(period, self.flooded.notified())
                 .await
@@ -256,6 +268,7 @@ impl OpenCall {
     pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
         let period_token = self.period_token();
         if response.body().is_end_stream() {
+            // There is no body that could keep the call open, so a header value keeps it open until the headers are sent.
             let name = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
             let mut name = HeaderValue::from_maybe_shared(name).expect("it is plain text");
             name.set_sensitive(true); // otherwise the HPACK table would keep the value, and with it the call

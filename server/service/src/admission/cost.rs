@@ -22,6 +22,7 @@ impl Cost {
             (work.copied_bytes + work.deleted_bytes, 1024.0),
             (work.read_bytes, 8192.0),
             (work.deleted, 16.0),
+            // Key lookups.
             (work.looks, 2048.0),
         ];
         Self(parts.map(|(count, unit)| count as f64 / unit).iter().sum())
@@ -32,7 +33,7 @@ impl Cost {
         Self(units.into())
     }
 
-    /// Returns the cost of briefly inspecting the given number of watchers.
+    /// Returns the cost of checking ("looking at") the state of the given number of watchers.
     pub fn of_looking(watchers: usize) -> Self {
         Self(watchers as f64 / 8192.0)
     }

@@ -20,10 +20,12 @@ pub(super) struct Fairness {
     ceiling: AtomicU32,
     /// The largest load since the last decision, or zero if no load was near the guaranteed rate.
     peak: AtomicU32,
+    /// The number of requests that have waited for a rate limit.
     pub throttled: Counter,
 }
 
 impl Fairness {
+    /// Sets the guaranteed rate. A change removes the current ceiling.
     pub fn guarantee(&self, units: u32) {
         if self.guaranteed.swap(units, Relaxed) != units {
             self.ceiling.store(0, Relaxed);
@@ -51,15 +53,19 @@ impl Fairness {
         }
     }
 
-    /// Adjusts the ceiling. `hurts_others` receives the largest load, and is called only if that load could be lowered.
+    /// Adjusts the ceiling. `hurts_others` receives the largest load, and returns whether that load harms other groups. It is
+    /// called only if throttling is enabled and a large load was recorded.
     pub fn decide(&self, hurts_others: impl FnOnce(u32) -> bool) {
         let (peak, guaranteed) = (self.peak.swap(0, Relaxed), self.guaranteed());
         let next = match self.ceiling() {
+            // The largest user harms others: lower the ceiling to two thirds of its load.
             ceiling if guaranteed > 0 && peak > 0 && hurts_others(peak) => {
                 let highest = ceiling.map_or(peak, |ceiling| ceiling.min(peak));
                 (highest - highest / 3).max(guaranteed)
             }
+            // No user is harmed, and some load is still near the ceiling: raise it by a sixteenth.
             Some(ceiling) if ceiling / 4 < peak => ceiling.saturating_add(ceiling.div_ceil(16)),
+            // No load is near the ceiling: remove it.
             Some(_) | None => 0,
         };
         self.ceiling.store(next, Relaxed);

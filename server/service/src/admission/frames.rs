@@ -2,6 +2,7 @@
 
 /// The size of a frame header: length, type, flags and stream id.
 pub(crate) const HEAD_BYTES: usize = 9;
+// The frame types.
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 pub(crate) const RST_STREAM: u8 = 3;

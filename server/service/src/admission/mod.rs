@@ -103,12 +103,17 @@ pub(crate) const MAX_BACKUPS: usize = 16;
 pub(crate) struct Admission {
     pub limits: ClientLimits,
     pub settings: Arc<NodeSettings>,
+    /// The budgets for open calls and request bytes, by client address.
     pub connections: Arc<ConnectionBudgets>,
     /// The call counters of each group.
     pub counts: CountsByGroup,
+    /// The recent audited calls of each group's own clients.
     pub audited_calls: ConcurrencyLimit,
+    /// The memory for responses that clients have not read.
     pub responses: ResponseBudget,
+    /// The rate limits of groups and addresses, and each group's memory for requests.
     pub tenants: Arc<Tenants>,
+    /// The groups that must refuse new data for lack of memory.
     pub growth: Growth,
     pub identity_lookups: ConcurrencyLimit,
     pub expensive_writes: ConcurrencyLimit,
@@ -134,9 +139,11 @@ impl Admission {
                 .calls
                 .max(usize::try_from(by_memory).unwrap_or(usize::MAX))
         });
+        // The division of the node's memory among its budgets.
         let shares = MemoryShares::of(&settings, process::memory_limit());
         let responses = ResponseBudget::new(limits.answer_bytes);
-        // A `Gate` that is built without a node may have limits that differ from its settings.
+        // The shares apply only if `limits` came from the same settings. A `groups::Gate` that is built without a node may have
+        // other limits.
         if shares.clients == *limits {
             responses.resize_large(shares.large_response, shares.large_deposit);
         }
@@ -182,6 +189,7 @@ impl Admission {
 
 /// The connection budgets of a port. Each connection uses one of the process's file descriptors.
 pub(crate) struct ConnectionSlots {
+    /// The connections whose handshake is in progress.
     pub handshakes: Arc<Pending>,
     all: Arc<Budget<IpAddr>>,
     /// The part of `all` for connections that were asked for a certificate and have none.

@@ -2,7 +2,7 @@
 //!
 //! The `h2` library reads a socket until it is empty. It ends the connection when about 2,000 small DATA frames are unread, or
 //! when too many streams were reset before they were accepted. Ordinary clients reach both limits: etcd's Go client sends one
-//! frame for each lease that is due, and one reset for each call that has timed out.
+//! frame for each lease that needs a renewal, and one reset for each call that has timed out.
 //!
 //! ```text
 //! one poll of the connection's task: at most BATCH_FRAMES to h2 ─▶ new calls are accepted ─▶ request streams are drained ─▶ yield
@@ -33,7 +33,9 @@ const RESET_PERIOD: Duration = Duration::from_secs(10);
 /// The state that a connection's task shares with its socket and its calls.
 #[derive(Default)]
 pub(crate) struct Batches {
+    /// The number of frames that the current batch may still contain.
     frames_left: AtomicUsize,
+    /// The futures that drain the connection's request streams.
     readers: Mutex<FuturesUnordered<BoxFuture<'static, ()>>>,
 }
 
@@ -59,6 +61,7 @@ impl Batches {
 /// Splits the bytes of a socket into batches of frames.
 pub(crate) struct Pacer {
     batches: Arc<Batches>,
+    /// Finds the frame boundaries.
     frames: Scanner,
     /// The start of the period in which `resets` were counted.
     since: Instant,

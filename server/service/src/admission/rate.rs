@@ -36,7 +36,7 @@ pub enum Lane {
     Scans,
     /// Watch events.
     Watches,
-    /// Anonymous requests to a group that has authentication enabled.
+    /// Requests of anonymous clients ("strangers") to a group that has authentication enabled.
     Strangers,
     /// Lease renewals.
     Renewals,
@@ -63,6 +63,7 @@ const LANES: usize = Lane::Background as usize + 1;
 /// The rate limit of one group or client address, with a token bucket for each [`Lane`].
 #[derive(Debug)]
 pub struct RateLimit {
+    /// The node-wide ceiling on all rates, which applies while the node is saturated.
     fairness: Arc<Fairness>,
     /// The configured rate in units per second, or zero if there is none.
     quota: AtomicU32,
@@ -73,15 +74,18 @@ pub struct RateLimit {
 
 #[derive(Debug)]
 struct Usage {
+    /// The time up to which `used` and `load` are computed.
     at: Instant,
     /// Units that each lane has used and that the rate has not refilled yet.
     used: [f64; LANES],
     /// Units per second, averaged over about the last second.
     load: f64,
+    /// The time at which each lane last had to wait.
     throttled: [Option<Instant>; LANES],
 }
 
 impl Usage {
+    /// Returns the load, decayed exponentially up to `now`.
     fn load(&self, now: Instant) -> f64 {
         self.load * (-(now - self.at).as_secs_f64()).exp()
     }
@@ -93,6 +97,7 @@ impl Usage {
             .any(|at| now - at < RECENT)
     }
 
+    /// Refills the buckets at `rate` for the time since the last update. Without a rate, all debts are cleared.
     fn advance(&mut self, now: Instant, rate: Option<f64>) {
         let seconds = (now - self.at).as_secs_f64();
         for used in &mut self.used {
@@ -149,7 +154,7 @@ impl RateLimit {
         // The burst is one second of the configured rate. Under a ceiling the guaranteed rate caps it, so that a rising ceiling
         // does not release a flood.
         let burst = if self.fairness.ceiling().is_some() {
-            // The burst must last from one batch to the next, or it would bound the rate.
+            // The burst must cover the longest sleep of a waiting request. A smaller burst would lower the effective rate.
             rate.min(self.fairness.guaranteed().into())
                 .max(rate * RECHECK_SECONDS)
         } else {
@@ -167,6 +172,7 @@ impl RateLimit {
         self.wait_in(lane as usize).await
     }
 
+    /// Like [`Self::wait`], with the index of a [`Lane`] or an [`AddressLane`].
     pub(super) async fn wait_in(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
         self.is_limited().then_some(())?;
         let queue_guard = Arc::clone(&self.queues[lane]).lock_owned().await;

@@ -5,6 +5,9 @@
 //!
 //! A call with a single request is passed on only when the client has ended its stream. A decoded message can be fifty times as
 //! large as its encoding, so it must not stay in memory while the node waits for the client.
+//!
+//! A connection's balance is the credit that limits its frames (see [`super::address`]). A slot is a call's place in the budget
+//! of open calls.
 
 mod gzip;
 mod read_ahead;
@@ -70,6 +73,7 @@ pub(crate) struct RequestBody {
     /// The last frame of a call's single message, held back until the client ends its stream.
     held: Option<Frame<Bytes>>,
     framing: Framing,
+    /// The memory of the request's headers, or zero if they are too small to be counted.
     head_bytes: usize,
     /// Bytes that were read ahead, and that the service has not taken.
     unread_bytes: usize,
@@ -81,6 +85,7 @@ pub(crate) struct RequestBody {
 /// Tracks the boundaries of the gRPC messages in a request body.
 #[derive(Debug, Default)]
 struct Framing {
+    /// The gRPC prefix of the unfinished message: a compression flag and the length.
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of the unfinished message, its prefix included.
     received: usize,
@@ -165,6 +170,7 @@ impl RequestBody {
 
     /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `ended` messages.
     fn record_messages(&self, bytes: usize, ended: usize) {
+        // Each message of a reflection stream is charged as a call of its own.
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
             (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));

@@ -32,11 +32,13 @@ const FLOOR_BYTES: usize = 64 << 10;
 const WRITE_BYTES: usize = 2 << 20;
 /// How long the read at the head of the queue may block the others before it moves to the back.
 const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
+/// The interval at which a waiting read tries to reserve its memory again.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// The node's memory budget for unread responses, divided among groups.
 #[derive(Debug, Clone)]
 pub struct ResponseBudget {
+    /// The main budget, which all responses use first.
     all: Arc<Budget<GroupId>>,
     /// The fallback for responses to writes, which a client cannot request again.
     reserve: Arc<Budget<GroupId>>,
@@ -47,6 +49,7 @@ pub struct ResponseBudget {
     /// The wait queues. One read of each group is in the node's queue, whose key is `None`. The others wait in
     /// their group's queue.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
+    /// The time at which each group's clients last read part of a large response.
     times: ProgressTimes,
 }
 
@@ -58,6 +61,7 @@ pub struct ResponseReservation(Arc<Held>);
 struct Held {
     share: Reservation<GroupId>,
     progress: Progress,
+    /// The reservation in the main budget that a large read needs in addition.
     _deposit: Option<Reservation<GroupId>>,
 }
 
@@ -75,11 +79,13 @@ impl ResponseReservation {
 pub struct PartialResponse {
     share: Reservation<GroupId>,
     progress: Progress,
+    /// The size of the response so far.
     bytes: usize,
     /// The limit of `share`.
     max_bytes: usize,
     /// The reservation in the budget for large reads, if the response may exceed `max_bytes`.
     large: Option<LargeShare>,
+    /// The reservation in the main budget, after the response has moved to the budget for large reads.
     deposit: Option<Reservation<GroupId>>,
 }
 
@@ -103,6 +109,7 @@ impl ResponseBudget {
         }
     }
 
+    /// Resizes the main budget. The fallback for writes has a quarter of its size.
     pub(super) fn resize(&self, bytes: usize) {
         self.all.resize(bytes);
         self.reserve.resize(bytes / 4);
@@ -111,6 +118,7 @@ impl ResponseBudget {
     /// Sizes the budget for large reads so that one read of `bytes` fits.
     pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
         self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
+        // One holder can reserve three quarters of a budget.
         self.large.resize(bytes + bytes / 3);
     }
 
@@ -169,6 +177,7 @@ impl ResponseBudget {
                     return Ok(partial);
                 }
                 let before = std::mem::replace(&mut held, self.all.held(group));
+                // Refuse the read if its group keeps at least half of its share reserved, and its clients read nothing.
                 if held != before || held < self.most() / 2 {
                     changed = Instant::now();
                 } else if changed.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
@@ -212,8 +221,8 @@ impl ResponseBudget {
             .ok_or(BackendError::Busy)
     }
 
-    /// Like [`Self::reply`], for a write that has taken effect. Falls back on the reserve for writes, and returns
-    /// `None` if that fails.
+    /// Like [`Self::reply`], for a write that has taken effect. Uses the fallback budget for writes if the main budget is
+    /// exhausted, and returns `None` if that fails.
     pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
         let bytes = response.encoded_len();
         let held = match self.hold(group, bytes) {
@@ -229,8 +238,8 @@ impl ResponseBudget {
 
     /// Reserves memory for watch events, or returns `None` if the budget lacks the capacity ("room").
     ///
-    /// A client cannot request events in pages, so a quarter of a group's share is accepted for any size. Large events leave a
-    /// little for small ones, so that stuck watchers do not starve the others.
+    /// A client cannot request events in pages, so events of any size need at most a quarter of a group's share. Large events
+    /// leave a little for small ones, so that stuck watchers do not starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.all.can_take(group, bytes + self.most() / 64) {
@@ -264,6 +273,7 @@ impl PartialResponse {
         if bytes > self.max_bytes && !self.move_to_large(bytes) {
             return false;
         }
+        // The headroom is at most a sixty-fourth of the share.
         let headroom = if bytes > WRITE_BYTES {
             (self.max_bytes - bytes).min(self.max_bytes / 64)
         } else {

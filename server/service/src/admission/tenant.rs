@@ -22,6 +22,7 @@ pub struct Tenant {
     pub(super) group: GroupId,
     /// The group's rate limit.
     pub bucket: RateLimit,
+    /// The event counters of the group's watches. The entry of an ended watch is removed later.
     watches: Mutex<Vec<Weak<WatchCount>>>,
     /// The local replica has applied every entry that was committed before this time.
     pub confirmed: Mutex<Option<Instant>>,
@@ -45,6 +46,7 @@ impl PendingCost {
 /// The event counter of one watch.
 #[derive(Debug)]
 pub struct WatchCount {
+    /// The start of the watched key.
     key: Vec<u8>,
     is_range: bool,
     /// The number of events sent to the watch.
@@ -69,6 +71,7 @@ impl Tenant {
             events: AtomicU64::new(0),
         });
         let mut watches = self.watches.lock();
+        // Remove ended watches before the vector grows. The spare capacity keeps these scans rare.
         if watches.len() == watches.capacity() {
             watches.retain(|watch| watch.strong_count() > 0);
             let alive = watches.len();
@@ -78,6 +81,7 @@ impl Tenant {
         count
     }
 
+    /// Returns the number of open watches.
     pub(crate) fn watchers(&self) -> usize {
         self.watches
             .lock()

@@ -29,9 +29,11 @@ use crate::telemetry::traces::{Kind, Traces};
 /// How long a request waits for its group's rate limit before it is refused.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const CLEANUP_PERIOD: Duration = Duration::from_secs(2);
+/// The interval at which the fairness ceiling is adjusted.
 const DECISION_PERIOD: Duration = Duration::from_millis(100);
 /// Fairness throttling needs at least this many smaller active groups. A group that has the node to itself may saturate it.
 const PROTECTED_GROUPS: usize = 3;
+/// The minimum interval between two warnings about throttled addresses.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Smaller requests are not counted against their group's memory.
 const SMALL_BYTES: usize = 4 << 10;
@@ -58,12 +60,14 @@ pub struct Tenants {
 pub struct Permit<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
+    /// The class of work that the request is charged to.
     pub(crate) lane: Lane,
     kind: Kind,
     /// The times at which the request finished each stage.
     pub timeline: Arc<Timeline>,
     has_failed: bool,
     _memory: Reservation<GroupId>,
+    /// Blocks the next request of a throttled lane until this one has ended.
     queue_guard: Option<OwnedMutexGuard<()>>,
 }
 
@@ -80,6 +84,7 @@ impl Tenants {
             groups: RwLock::default(),
             addresses: Mutex::default(),
             fairness: Arc::default(),
+            // Each group may always reserve 64 KiB.
             memory: Budget::with_floor(bytes, 16 * SMALL_BYTES),
             traces: Traces::default(),
         }
@@ -164,6 +169,7 @@ impl Tenants {
     /// Like [`Self::room_in_stream`], for a watch. Watches are long-lived, so they must leave some memory for
     /// writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
+        // A sixty-fourth of the group's share must stay free.
         self.room_in_stream(group, bytes).filter(|_| {
             self.memory
                 .can_take(group, self.memory.max_per_holder() / 64)
@@ -175,6 +181,7 @@ impl Tenants {
         let now = Instant::now();
         let load = |tenant: &Arc<Tenant>| {
             let (units, is_throttled) = tenant.bucket.load(now);
+            // A group below 0.1 units per second counts as idle.
             (units >= 0.1 || is_throttled).then_some((tenant.group, units, is_throttled))
         };
         let mut all: Vec<_> = self.groups.read().values().filter_map(load).collect();
@@ -188,6 +195,7 @@ impl Tenants {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
             self.fairness.decide(|peak| {
+                // A group is protected if it is active, and has less than a quarter of the largest load.
                 let (now, smaller) = (Instant::now(), 0.1..f64::from(peak) / 4.0);
                 let groups = self.groups.read();
                 let mut protected = groups

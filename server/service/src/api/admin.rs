@@ -52,6 +52,7 @@ impl Admin for AdminService {
         request: Request<BootstrapGroupsRequest>,
     ) -> Reply<BootstrapGroupsResponse> {
         let groups = memberships(request.into_inner().groups, convert::new_group)?;
+        // `Lifecycle` starts and stops this node's replicas.
         let lifecycle = self.0.lifecycle();
         let refused = encode(&lifecycle.bootstrap(groups, BootstrapMode::Bulk).await);
         Ok(Response::new(BootstrapGroupsResponse { refused }))
@@ -151,6 +152,7 @@ impl Admin for AdminService {
         let may_be_stale = request.metadata().contains_key(UNCONFIRMED);
         let export = self.0.export(group, may_be_stale).await?;
         let mut response = Response::new(export.parts);
+        // An export is unconfirmed if no quorum has confirmed that it is current.
         let stale = (!export.is_confirmed).then_some(UNCONFIRMED);
         let corrupt = export.is_corrupt.then_some(CORRUPT_EXPORT);
         for mark in stale.into_iter().chain(corrupt) {
@@ -163,6 +165,7 @@ impl Admin for AdminService {
         Ok(Response::new(self.0.back_up(request.into_inner()).await?))
     }
 
+    /// Starts a group from the uploaded snapshot file.
     async fn import(&self, request: Request<Streaming<ImportRequest>>) -> Reply<ImportResponse> {
         self.0
             .copy_in(request.into_inner())
@@ -179,6 +182,7 @@ fn memberships(
     groups.into_iter().map(Some).map(convert).collect()
 }
 
+/// Converts the groups that were not started, each with its error, to their protobuf form.
 fn encode(refusals: &Refusals) -> Vec<RefusedGroup> {
     let refused = refusals.iter().map(|(group, status)| RefusedGroup {
         group_id: group.0,

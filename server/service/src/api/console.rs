@@ -25,6 +25,7 @@ pub mod merge {
 pub(crate) struct ConsoleService(pub Arc<Console>);
 
 impl ConsoleService {
+    /// Returns the caller's role on this node. A caller without one gets the lowest role.
     fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
         let role = self.0.node().gate.role(request.extensions())?;
         Ok(role.unwrap_or(Role::Read))
@@ -34,6 +35,7 @@ impl ConsoleService {
 #[tonic::async_trait]
 impl console_server::Console for ConsoleService {
     async fn overview(&self, request: Request<OverviewRequest>) -> Reply<OverviewResponse> {
+        // The role's name is that of its command-line flag, without the dashes.
         let flag = self.role(&request)?.flag();
         let role = flag.trim_start_matches('-').to_owned();
         let overview = self.0.overview().await;
@@ -45,6 +47,7 @@ impl console_server::Console for ConsoleService {
         self.0.group(named, role).await.map(Response::new)
     }
 
+    /// Runs a maintenance action ("upkeep") on any node of the cluster.
     async fn upkeep(&self, request: Request<UpkeepRequest>) -> Reply<UpkeepResponse> {
         let outcome = self.0.upkeep(request.into_inner()).await?;
         Ok(Response::new(UpkeepResponse { outcome }))

@@ -1,6 +1,8 @@
 //! `multiraft.cluster.v1.Directory`: the calls to the directory, the Raft group that holds the cluster's metadata.
 //!
 //! Any node accepts these calls, and passes them to the directory's leader.
+//!
+//! An [`Order`] is a command for the directory's leader. The `agent` is the part of this node that communicates with that leader.
 
 use std::sync::Arc;
 
@@ -21,6 +23,7 @@ use crate::operations::Operations;
 pub(crate) struct DirectoryService(pub Arc<Operations>);
 
 impl DirectoryService {
+    /// Submits a command that changes the directory's records, and returns the result.
     async fn change(&self, order: Order) -> Reply<Changed> {
         self.0.change_directory(order).await.map(Response::new)
     }
@@ -28,22 +31,26 @@ impl DirectoryService {
 
 #[tonic::async_trait]
 impl Directory for DirectoryService {
+    /// Creates the directory.
     async fn init(&self, request: Request<InitRequest>) -> Reply<AdoptResponse> {
         let request = request.into_inner();
         self.0.agent.init(request).await.map(Response::new)
     }
 
+    /// Adds running nodes and their groups to the directory.
     async fn adopt(&self, request: Request<AdoptRequest>) -> Reply<AdoptResponse> {
         let order = Order::Adopt(request.into_inner());
         let outcome = self.0.agent.submit(order).await?;
         Ok(Response::new(outcome.adoption.unwrap_or_default()))
     }
 
+    /// Recovers a directory that has lost its quorum.
     async fn recover(&self, request: Request<RecoverRequest>) -> Reply<Changed> {
         let request = request.into_inner();
         self.0.agent.recover(request).await.map(Response::new)
     }
 
+    /// Returns the cluster's status.
     async fn survey(&self, _: Request<SurveyRequest>) -> Reply<SurveyResponse> {
         self.0.agent.survey().await.map(Response::new)
     }
@@ -53,6 +60,7 @@ impl Directory for DirectoryService {
         listed.await.map(Response::new)
     }
 
+    /// Returns the replica moves that the directory's leader plans.
     async fn plan(&self, request: Request<PlanRequest>) -> Reply<PlanResponse> {
         let order = Order::Plan(request.into_inner());
         let outcome = self.0.agent.submit(order).await?;

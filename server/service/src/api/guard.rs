@@ -1,5 +1,8 @@
 //! Middleware that refuses calls whose client lacks the required role, and audits the calls that change something
 //! or copy a group.
+//!
+//! A node runs either as a host of many groups, or as an etcd member with one group. On an etcd member, that group's access rules
+//! also guard the node's own services (`guarding_group`).
 
 use std::time::Duration;
 
@@ -39,7 +42,8 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     }
 }
 
-/// Authorizes a call. A method without a node role needs the group's root user, and a permit, which a refused call does not take.
+/// Authorizes a call. A method that needs no role on the node needs the group's root user instead. It also takes one of the
+/// group's permits for audited calls, after the client was authorized.
 async fn admit(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
@@ -62,6 +66,7 @@ async fn admit(
             && !is_exempt(group)
         {
             gate.check_role(head.extensions(), role)?;
+            // An etcd member that has just started makes calls wait until it is ready.
             if gate.is_opening() {
                 gate.opened().await;
             }
@@ -154,7 +159,9 @@ struct Audit {
     from: Option<String>,
     /// The group of a call to etcd's API, whose request message does not name the group.
     group: Option<u32>,
+    /// The request message as JSON.
     request: String,
+    /// The call's result. It stays `Cancelled` if the client disconnects first.
     code: Code,
 }
 

@@ -20,6 +20,7 @@ use crate::groups::events::feed::Lost;
 use crate::operations::lifecycle::{BootstrapMode, Lifecycle};
 
 /// The `Node` service of a running host.
+/// [`Lifecycle`] starts and stops the host's replicas.
 pub struct NodeService(pub(crate) Lifecycle);
 
 impl NodeService {
@@ -61,6 +62,7 @@ impl Node for NodeService {
     }
 
     async fn watch(&self, _request: Request<WatchRequest>) -> Reply<Self::WatchStream> {
+        // The stream starts with events that describe the current state.
         let (present, live) = self.0.events.subscribe();
         let live = live.map(|event| {
             event.map_err(|Lost(lost)| {

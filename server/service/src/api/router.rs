@@ -57,7 +57,9 @@ pub(crate) fn serve(
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, tonic_reflection::server::Error> {
     let node = operations.node.clone();
+    // The part of this node that communicates with the cluster's directory.
     let agent = Arc::clone(&operations.agent);
+    // Nonzero once the node's log or store has failed.
     let failed = node.host.metrics().fenced.clone();
     let requests = Arc::clone(&metrics.calls);
     let pages = health::router(node.gate.clone(), metrics);
@@ -90,6 +92,7 @@ pub(crate) fn serve(
     Ok(tokio::spawn(dispatch::serve(port, dispatcher, until)))
 }
 
+/// Returns the routes of all gRPC services, except for the KV and console services, which [`serve`] adds.
 fn services(
     operations: Arc<Operations>,
     health_service: HealthServer<impl Health>,

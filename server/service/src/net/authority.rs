@@ -31,9 +31,11 @@ const ESCAPES: [(u8, u8); 6] = [
 ];
 /// The substitute for any other character, which cannot occur in a list of endpoints.
 const UNKNOWN: u8 = b'~';
+/// The start of an endpoint list from etcd 3.5.0.
 const LIST_PREFIX: &str = "#initially=[";
 /// The largest frame that the node accepts.
 const FRAME_BYTES: usize = 16 << 10;
+// The flags of a HEADERS frame. `PADDED` adds one byte before the header block, and `PRIORITY` five.
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 /// The index of `:authority` in HPACK's static table.
@@ -45,6 +47,7 @@ pub(super) struct Escaper {
     held: BytesMut,
     /// Bytes of the preface that have not passed yet.
     preface_bytes: usize,
+    /// Whether any authority on this connection has needed escaping.
     has_escaped: bool,
     is_done: bool,
 }
@@ -109,6 +112,7 @@ fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
     out.extend(value.into_iter().map(escape));
     out.extend_from_slice(&frame[end - block.len()..]);
     let payload_bytes = Some(out.len() - HEAD_BYTES).filter(|bytes| *bytes <= FRAME_BYTES)?;
+    // The first three bytes of a frame are its payload's length.
     out[..3].copy_from_slice(&u32::try_from(payload_bytes).ok()?.to_be_bytes()[1..]);
     Some(out)
 }
@@ -150,8 +154,10 @@ fn skip_to_authority(block: &mut &[u8]) -> Option<()> {
     loop {
         let (prefix_bits, is_literal) = match block.first()?.leading_zeros() {
             0 => (7, false), // indexed
+            // A literal that is added to the table.
             1 => (6, true),
             2 => (5, false), // a new table size
+            // A literal that is not added to the table.
             _ => (4, true),
         };
         let index = take_integer(block, prefix_bits)?;
@@ -253,7 +259,9 @@ pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<()
                     "multiraft: the client's endpoints name both group {first} and group {second}"
                 )));
             }
+            // Take the first endpoint, and replace it with the first one that names a group.
             (None, named) | (Some((_, None)), named @ Some(_)) => chosen = Some((endpoint, named)),
+            // Keep the earlier choice.
             (Some(_), _) => {}
         }
     }

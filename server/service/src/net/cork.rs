@@ -45,6 +45,7 @@ impl Wake for Round {
 }
 
 impl<S: AsyncWrite + Unpin> Shared<S> {
+    /// Writes all buffered bytes to the stream, and flushes it.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buffer.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer))? {
@@ -72,10 +73,12 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         poll_fn(move |cx| {
             let polled = Pin::new(&mut user).poll(cx);
             let mut shared = self.0.lock();
+            // Delay the write until the other runnable tasks have run.
             if polled.is_pending() && !shared.buffer.is_empty() {
                 round.writer.register(cx.waker());
                 if !std::mem::replace(&mut has_begun, true) {
                     round.is_over.store(false, Ordering::Release);
+                    // Tokio wakes a task that has yielded only after the other runnable tasks. Here it wakes the `Round`.
                     let waker = Waker::from(Arc::clone(&round));
                     _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
                 }
@@ -122,6 +125,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         Poll::Ready(Ok(taken))
     }
 
+    /// Does nothing, because [`Corked::drive`] flushes.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -15,6 +15,9 @@
 //!
 //! The dispatcher resolves a call's group, name and credentials once, and the counters, the route and the handler share the
 //! result (`groups/gate/call.rs`). They are resolved again if the call has waited since, or comes from a peer.
+//!
+//! A tunnel is a peer's connection for forwarded calls. A connection's balance is the credit that limits its frames (see
+//! [`crate::admission::address`]).
 
 mod responses;
 
@@ -91,6 +94,7 @@ impl<K> KeysService for K where
 pub(crate) struct Dispatcher<K> {
     /// The KV service. If it is `None`, KV calls go through the router too.
     pub keys: Option<K>,
+    /// The router for all other services, and for the HTTP pages.
     pub others: Router,
     /// The metrics that count each call.
     pub requests: Arc<CallMetrics>,
@@ -121,6 +125,7 @@ impl<K: KeysService> Dispatcher<K> {
         let (call, resolved) = self.begin(&mut request, method, &open);
         let timeout = convert::timeout(request.headers()).filter(|_| is_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
+        // A data call with a single request is charged to its group. A request for an HTTP page is charged like a failed call.
         let outcome = match is_call {
             true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
             true => Outcome::Served,
@@ -209,6 +214,7 @@ impl<K: KeysService> Dispatcher<K> {
         }
     }
 
+    /// Delays a call to etcd's API until the node has finished starting, if it runs as an etcd member.
     fn after_opening(&self, method: Method, reply: Reply) -> Reply {
         let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
         match forwarder.and_then(|forwarder| forwarder.opening()) {
@@ -257,6 +263,7 @@ impl<K: KeysService> Dispatcher<K> {
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
     }
 
+    /// Decides whether a request is served here, forwarded or refused.
     fn target(
         &self,
         request: &mut Request<Incoming>,
@@ -312,9 +319,11 @@ fn retries_refused_streams(headers: &HeaderMap) -> bool {
 /// A request in progress, which resolves to its response.
 struct ResponseFuture {
     reply: Reply,
+    /// Counts the call in the metrics.
     call: Option<Call>,
     /// The call's resolved group and credentials. They are valid until the call first waits.
     resolved: Option<Arc<ResolvedCall>>,
+    /// The call's share of its connection's budgets.
     open: Option<Arc<OpenCall>>,
     /// The client's deadline. The node enforces it too, because a lost connection may never deliver the cancellation.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -371,13 +380,17 @@ impl Future for ResponseFuture {
 /// One client's connection.
 struct Client<K> {
     dispatcher: Arc<Dispatcher<K>>,
+    /// The client's identity.
     principal: Arc<Principal>,
     from: SocketAddr,
     /// The group to whose own port the client has connected.
     group: Option<GroupId>,
+    /// The kinds of request that the listen address serves.
     protocols: Protocols,
     usage: Arc<ConnectionUsage>,
+    /// Limits the frames that are processed in one poll of the connection.
     batches: Arc<Batches>,
+    /// The client's certificate chain, which forwarded calls carry.
     chain: Arc<[CertificateDer<'static>]>,
     /// Whether a peer forwards calls on this connection. Each request then has its own client, which the forwarder identifies.
     is_tunnel: bool,
@@ -392,6 +405,7 @@ impl<K> Client<K> {
             return (self.usage.open(method), self.from);
         };
         let connections = &self.dispatcher.admission.connections;
+        // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
         (connections.new_usage(holder(from.ip())).open(method), from)
     }
 }
@@ -409,6 +423,7 @@ impl<K: KeysService> hyper::service::Service<Request<Incoming>> for Client<K> {
 }
 
 impl<K: KeysService> Client<K> {
+    /// Passes a request to the service for peers, to the JSON gateway, or directly to the dispatcher.
     fn respond(&self, mut request: Request<Incoming>) -> Responding {
         let peers = self.dispatcher.forwarder.as_ref();
         if let Some(forwarder) =
@@ -518,6 +533,7 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             connection.meter(Arc::clone(&client.usage.balance), tenants);
         }
         let access_lost = Arc::clone(&client.principal).access_lost();
+        // Completes when the credentials of the client's tenant are revoked.
         let revocation = (dispatcher
             .forwarder
             .as_ref()
@@ -528,6 +544,7 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
+        // Combines the connection's small writes.
         let (connection, cork) = Corked::pair(connection);
         // Box these futures. An async block would store each of them twice for the whole connection: as captured, and as pinned.
         let served = builder.serve_connection(TokioIo::new(connection), client);
@@ -537,7 +554,7 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             Box::pin(access_lost),
             Box::pin(monitored),
         );
-        // `Ok(None)` means that the node is stopping.
+        // `Ok(None)` means that the node is stopping. `when_woken` polls these rare events only when one of them has fired.
         let ending = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Err("its certificate has expired, or is revoked"),

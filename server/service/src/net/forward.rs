@@ -17,6 +17,9 @@
 //! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
 //! - A slow client cannot stall a shared tunnel ([`relay`]).
 //! - Oversized request headers cannot end a shared tunnel ([`offer`]).
+//!
+//! The directory is the Raft group that holds the cluster's metadata, and each enrolled node has a copy of its records. A
+//! replica's [`Fitness`] says how well it can serve a call. A witness is a member that votes but stores no data.
 
 mod envelope;
 mod hosting;
@@ -61,7 +64,7 @@ const DECLINED: &str = "multiraft-declined";
 /// In a response, this header means that the member would accept the call as a last resort. In a request, it means that no member
 /// is [`Fitness::Fit`].
 const LAST_RESORT: &str = "multiraft-leaderless";
-/// Sent with [`LAST_RESORT`] by a member that is [`Fitness::Sick`], as opposed to [`Fitness::Waiting`].
+/// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to [`Fitness::Waiting`].
 const SICK: &str = "multiraft-sick";
 /// Sent with [`LAST_RESORT`] and [`SICK`] by a [`Fitness::FullLeader`]. Earlier releases treat that member as sick.
 const LEADS: &str = "multiraft-leads";
@@ -77,12 +80,14 @@ type Members = Vec<(NodeId, PeerAddress)>;
 /// Forwards calls to peers, and receives the calls that peers forward.
 pub(crate) struct Forwarder {
     node: NodeParts,
+    /// The part of this node that communicates with the directory.
     agent: Arc<Agent>,
     /// The service for the calls that other nodes make on their own behalf.
     pub peer_service: Router,
     has_peer_tls: bool,
     /// The cached members of all groups whose data is on other nodes, and the time of the listing. A listing visits every group.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
+    /// The client certificate chains of recent calls from peers.
     verified: Mutex<hosting::VerifiedChains>,
 }
 
@@ -190,14 +195,17 @@ impl Forwarder {
         let (mut target, mut is_confirmed) = (Some(target), false);
         while let Some(present) = &target {
             match present {
+                // The directory has no such group. Serve the call locally, which reports that error.
                 ForwardTarget::Unknown if is_confirmed => {
                     self.check_all_recorded()?;
                     break;
                 }
                 ForwardTarget::Unknown => {
+                    // Bring the local copy of the records up to date, and route again.
                     self.agent.confirm().await?;
                     is_confirmed = true;
                 }
+                // The local replica has caught up meanwhile, so route again.
                 ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
                 ForwardTarget::Nodes(route) => match offer
                     .make(route)
@@ -219,6 +227,7 @@ impl Forwarder {
             target = self.route(&mut request, method, protocol)?;
             offer.head = request.into_parts().0;
         }
+        // The node's log or store has failed.
         if self.node.host.metrics().fenced.get() != 0 {
             return Err(marked(BackendError::Fenced.into(), ELSEWHERE));
         }
@@ -239,6 +248,7 @@ impl Forwarder {
     }
 }
 
+/// Adds the header `mark` to a status, as a flag.
 fn marked(mut status: Status, mark: &'static str) -> Status {
     let value = MetadataValue::from_static("1");
     status.metadata_mut().insert(mark, value);

@@ -67,6 +67,7 @@ pub(super) fn endpoint_path<B>(request: &Request<B>) -> Option<&str> {
 }
 
 impl Endpoint {
+    /// Replaces a request's path, version and headers with those of the gRPC call.
     fn rewrite<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
         if request.method() != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
@@ -140,6 +141,7 @@ impl Endpoint {
         }
     }
 
+    /// Converts a single response message. A large one is converted piece by piece, as the client reads it.
     fn unary(&self, Received { message, frames }: Received) -> Result<Body, Status> {
         let (mut writer, frames) = (
             ResponseWriter::new(self.method.output(), message),
@@ -199,6 +201,7 @@ struct Upload {
     /// The body, or `None` once it has ended.
     body: Option<Incoming>,
     requests: Requests,
+    /// Whether the call takes exactly one message, and none has arrived yet.
     needs_message: bool,
     /// The number of bytes received so far, if the body arrives over HTTP/1.
     http1_bytes: Option<usize>,
@@ -206,6 +209,7 @@ struct Upload {
 }
 
 impl Upload {
+    /// Returns the next message with its gRPC prefix, or `None` at the end of the body.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut deadline = None;
         while let Some(body) = &mut self.body {
@@ -217,6 +221,7 @@ impl Upload {
                 self.needs_message = false;
                 return Ok(Some(message));
             }
+            // `end` succeeds if no object is incomplete.
             let frame = if self.requests.end().is_ok() {
                 body.frame().await // a stream may be idle between two messages
             } else {
@@ -232,6 +237,7 @@ impl Upload {
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             let data = frame.into_data().unwrap_or_default();
+            // The connection's rate limit has charged these bytes as headers. Refund the difference.
             if let Some(bytes) = &mut self.http1_bytes {
                 self.call
                     .balance()
@@ -255,6 +261,7 @@ struct Messages {
     rest: Bytes,
 }
 
+/// Bytes that were read from a gRPC response.
 struct Received {
     message: Bytes,
     /// The original frames. They carry the reservations in the group's and the connection's budgets, so they live

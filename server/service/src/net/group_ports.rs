@@ -1,7 +1,7 @@
 //! Listens on the ports that are dedicated to single groups.
 //!
-//! A node listens on the port of each group whose state it has. A node that is enrolled in the directory listens on the ports of
-//! all groups.
+//! A node listens on the port of each group whose state it has. A node that is enrolled in the directory (the cluster's metadata)
+//! listens on the ports of all groups.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -40,15 +40,18 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
         for (_, task) in open.extract_if(|key, _| !should_listen(key)) {
             task.abort();
         }
+        // Wait until the aborted tasks have closed their ports.
         while tasks.len() > open.len() {
             tasks.join_next().await;
         }
+        // The address at which each port is served, or the reason why it is not.
         let mut states = BTreeMap::new();
         for (&group, &port) in &wanted {
             let opening = async {
                 if !should_listen(&(group, port)) {
                     return Err(format!("another group on this node has port {port} too"));
                 }
+                // The group's port plus this node's `--group-port-offset`.
                 let shifted = backend.shifted_port(port)?;
                 if let Entry::Vacant(vacant) = open.entry((group, port)) {
                     let options = ListenOptions::of_group(group);
@@ -76,6 +79,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
         }
         let has_failures = states.values().any(Result::is_err);
         backend.set_port_states(states);
+        // Repeat when a group's options or the directory's records change, or to retry a failed port.
         tokio::select! {
             _ = port_changes.changed() => {}
             _ = records.changed() => {}

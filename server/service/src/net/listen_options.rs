@@ -29,12 +29,14 @@ pub(super) type Accepted = (TcpStream, SocketAddr);
 /// The kinds of request that an address serves. The default serves all kinds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Protocols {
+    /// Whether etcd's JSON gateway is disabled on the address.
     pub lacks_gateway: bool,
     /// Whether the address serves neither gRPC nor the console's calls.
     pub is_http_only: bool,
 }
 
 impl Protocols {
+    /// Returns whether the address does not serve this kind of request.
     pub fn refuse<B>(self, request: &Request<B>) -> bool {
         let is_json = || gateway::endpoint_path(request).is_some();
         let is_page = || request.method().is_safe() && !is_grpc(request);
@@ -91,6 +93,7 @@ impl ListenOptions {
 #[derive(Clone)]
 pub(crate) struct ExtraListeners(
     pub(super) mpsc::Sender<(Accepted, ListenOptions)>,
+    /// The budget of connection slots. Each listener takes one for its own file descriptor.
     pub(super) Arc<Budget<IpAddr>>,
 );
 
@@ -126,5 +129,6 @@ pub(super) async fn accept(incoming: &Bound) -> Accepted {
     }
 }
 
+/// A connection's stream, with or without TLS.
 pub(super) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}

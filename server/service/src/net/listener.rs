@@ -55,6 +55,7 @@ pub(crate) struct Listener {
     handshakes: JoinSet<io::Result<Connection>>,
     handshake_timeout: Duration,
     slots: ConnectionSlots,
+    /// Limits the rate of the warning about too many connections.
     warnings: Throttle,
 }
 
@@ -65,6 +66,7 @@ pub(crate) struct Connection {
     pub certificate: Option<ClientCertificate>,
     /// The bytes sent since the counter was last reset.
     pub written: Arc<AtomicU64>,
+    /// The client's certificate chain.
     pub chain: Arc<[CertificateDer<'static>]>,
     /// Whether this is a peer's connection for forwarded calls.
     pub is_tunnel: bool,
@@ -72,8 +74,11 @@ pub(crate) struct Connection {
     /// Bytes that were read from the stream and not passed on yet.
     head: Bytes,
     stream: Box<dyn Io>,
+    /// Delays reads while the client sends too many frames.
     meter: Option<FrameLimiter>,
+    /// Splits bursts of HTTP/2 frames into batches.
     pace: Option<Pacer>,
+    /// Makes the `:authority` values of legacy clients valid.
     escaper: Option<Escaper>,
     /// Whether the client's address opens connections faster than its rate limit allows.
     is_throttled: bool,
@@ -233,6 +238,7 @@ impl Listener {
     fn begin_handshake(&mut self, (stream, from): Accepted, mut options: ListenOptions) {
         let mut slot = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
+        // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
         let (paid, time) = (
             self.connection_rate.pay(holder(from.ip())),
             self.handshake_timeout,
@@ -258,6 +264,7 @@ impl Listener {
         });
     }
 
+    /// Reserves a slot for a connection. A client that was asked for a certificate and has none uses a smaller budget too.
     fn take_slot(
         &self,
         Connection {
@@ -287,6 +294,7 @@ fn log_refusal(from: SocketAddr, error: &io::Error) {
     }
 }
 
+/// Runs the TLS handshake if `tls` is given, and reads enough bytes to distinguish HTTP/2 from HTTP/1.
 async fn handshake(
     socket: Box<dyn Io>,
     from: SocketAddr,
@@ -335,6 +343,7 @@ impl AsyncRead for Connection {
         ready!(self.poll_fill(cx, buf))?;
         if let Some(pace) = &mut self.pace {
             let end = before + pace.admit(&buf.filled()[before..]);
+            // Keep the bytes beyond this batch for the next read.
             if end < buf.filled().len() {
                 self.head = [&buf.filled()[end..], &self.head].concat().into();
                 buf.set_filled(end);

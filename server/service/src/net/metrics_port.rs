@@ -19,11 +19,12 @@ use crate::access::tls::Certificates;
 use crate::admission::Tenants;
 use crate::admission::address::ConnectionRate;
 
-/// The file descriptors that the metrics port may use, and the maximum lifetime of one of its connections.
+/// The number of file descriptors that the metrics port may use.
 const PORT_FILES: usize = 32;
+/// The maximum lifetime of a connection.
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
-/// Serves the pages of `handler` until the task is dropped.
+/// Serves the pages of `handler` until the task is dropped. `tenants` holds the rate limit of each client address.
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     listener: Bound,
     certificates: Option<Certificates>,
@@ -39,6 +40,7 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     let mut connections = JoinSet::new();
     loop {
         let (connection, slot) = port.next().await;
+        // Remove the tasks of finished connections.
         while connections.try_join_next().is_some() {}
         let handler = handler.clone();
         let service = service_fn(move |request: hyper::Request<_>| {

@@ -86,6 +86,7 @@ pub struct Call {
     /// The counters of the node, and those of the call's group.
     counts: [Option<Arc<CallCounts>>; 2],
     begun: Instant,
+    /// The status code that is counted when the call is dropped.
     code: Code,
 }
 

@@ -33,10 +33,12 @@ fn cgroups(root: &Path, controller: &str) -> Vec<Cgroup> {
     for (hierarchy, path) in memberships.lines().filter_map(|line| line.split_once(":/")) {
         let paths = Path::new(path).ancestors();
         match hierarchy.split_once(':') {
+            // Each line is `ID:CONTROLLERS:/PATH`. Version 2 lists no controllers.
             Some((_, "")) => found.extend(paths.map(|path| Cgroup::V2(mount.join(path)))),
             Some((_, names)) if names.split(',').any(|name| name == controller) => {
                 found.extend(paths.map(|path| Cgroup::V1(mount.join(controller).join(path))));
             }
+            // A hierarchy of other controllers.
             Some(_) | None => {}
         }
     }
@@ -111,6 +113,7 @@ impl MemoryLimit {
         Self::below(Path::new("/"))
     }
 
+    /// Reads the limits from the file system at `root`, which tests replace.
     fn below(root: &Path) -> Self {
         let machine = kibibytes_in(&root.join("proc/meminfo"), "MemTotal:");
         let limited: Vec<_> = cgroups(root, "memory")
@@ -151,6 +154,7 @@ impl CpuLimit {
         Self::below(Path::new("/"))
     }
 
+    /// Reads the quotas from the file system at `root`, which tests replace.
     fn below(root: &Path) -> Self {
         let mut limited = cgroups(root, "cpu");
         limited.retain(|cgroup| cgroup.cores().is_some());

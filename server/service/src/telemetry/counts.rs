@@ -43,8 +43,11 @@ pub(super) struct MethodLabels {
 #[derive(Debug, Clone, Default)]
 struct MethodCounts {
     started: u64,
+    /// The finished calls, by status code.
     handled: [u64; CODES],
+    /// The latency histogram of unary calls.
     buckets: [u64; BUCKET_SECONDS.len()],
+    /// The sum of those latencies.
     seconds: f64,
 }
 
@@ -59,7 +62,9 @@ pub(crate) struct GroupCounts {
     pub received_bytes: AtomicU64,
     pub sent_bytes: AtomicU64,
     pub failed_proposals: AtomicU64,
+    /// The reads that waited long for their read index.
     pub slow_read_indexes: AtomicU64,
+    /// The learners that were promoted.
     pub promotions: AtomicU64,
     pub health_successes: AtomicU64,
     pub health_failures: AtomicU64,
@@ -89,6 +94,7 @@ impl CountsByGroup {
 }
 
 impl CallCounts {
+    /// Returns how many calls of a method have started, and how many have ended.
     pub fn started_and_ended(&self, method: &str) -> (u64, u64) {
         let all = self.0.lock();
         let found = all.iter().find(|(known, _)| known.method == method);

@@ -1,6 +1,6 @@
 //! A bounded queue between the threads that log and one thread that writes their lines.
 //!
-//! Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each thread that logs waits; 3. no tenant is served.
+//! Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each thread that logs waits; 3. no client is served.
 //!
 //! - Lines keep their order.
 //! - A line is dropped and counted if the queue is full. A warning gives the count when the output works again.
@@ -43,7 +43,9 @@ struct LineCounters {
 }
 
 enum Job {
+    /// A line, and the counters of its kind.
     Line(Vec<u8>, Arc<LineCounters>),
+    /// A function to run on the writing thread.
     Call(Box<dyn FnOnce() + Send>),
 }
 
@@ -88,6 +90,7 @@ impl LogQueue {
     }
 
     fn flush_within(&self, timeout: Duration) {
+        // The job drops the sender, which ends the wait.
         let (reached, waiting) = mpsc::channel::<()>();
         self.defer(move || drop(reached));
         waiting.recv_timeout(timeout).ok(); // a blocked output cannot be reported

@@ -19,6 +19,7 @@ pub(crate) fn files_for_clients() -> usize {
     usize::try_from(files - files / 4).unwrap_or(usize::MAX)
 }
 
+/// Returns the physical memory that this process uses.
 pub fn resident_bytes() -> Option<u64> {
     kibibytes_in(Path::new("/proc/self/status"), "VmRSS:")
 }
@@ -69,9 +70,11 @@ pub(crate) fn machine_ticks() -> Option<(u64, u64)> {
         .map(|field| field.parse().ok())
         .collect::<Option<_>>()?;
     let total: u64 = ticks.iter().sum();
+    // The busy time is the total without idle and iowait.
     Some((total - ticks.get(3)? - ticks.get(4)?, total))
 }
 
+/// Returns the processor time that this process has used.
 pub fn cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }

@@ -34,11 +34,13 @@ pub enum Kind {
 #[derive(Debug, Default)]
 pub struct Traces {
     recent: Mutex<Recent>,
+    /// The number of slow requests.
     pub(crate) slow: Counter,
 }
 
 #[derive(Debug, Default)]
 struct Recent {
+    /// The duration from which a request counts as slow, or `None` if tracing is disabled.
     threshold: Option<Duration>,
     served: Served,
     /// The slow requests with their end times, the newest first.
@@ -52,11 +54,13 @@ struct Recent {
 pub(crate) struct Served {
     pub writes: u64,
     pub reads: u64,
+    /// The latencies, in microseconds.
     pub micros: Histogram<u64>,
 }
 
 impl Default for Served {
     fn default() -> Self {
+        // Up to 100 seconds, with two significant digits.
         let micros = Histogram::new_with_max(100_000_000, 2).expect("these bounds are valid");
         Self {
             writes: 0,
@@ -76,6 +80,7 @@ impl Traces {
         self.recent.lock().threshold = Some(threshold).filter(|time| !time.is_zero());
     }
 
+    /// Counts a finished request, and keeps its trace if it was slow.
     pub(crate) fn record(
         &self,
         group: GroupId,

@@ -28,8 +28,10 @@ pub struct Requests {
 struct Scan {
     bytes: usize,
     depth: usize,
+    /// The number of objects, lists and commas so far.
     parts: usize,
     is_in_string: bool,
+    /// Whether the previous byte was a backslash that escapes the next one.
     is_escaped: bool,
 }
 
@@ -117,6 +119,7 @@ impl Scan {
                 b',' => self.parts += 1,
                 b'}' | b']' if self.depth == 1 => return Ok(true),
                 b'}' | b']' => self.depth -= 1,
+                // Other bytes do not affect the structure.
                 _ => {}
             }
             if self.depth > MAX_DEPTH {

@@ -20,9 +20,11 @@ pub struct ResponseWriter {
     open: Vec<Object>,
 }
 
+/// A message that is being written as a JSON object.
 #[derive(Debug)]
 struct Object {
     descriptor: MessageDescriptor,
+    /// The encoded fields that are not written yet.
     rest: Bytes,
     /// The field that was written last, and whether it is a list.
     last: Option<(u32, bool)>,
@@ -86,6 +88,7 @@ impl Object {
         };
         let current = (number, field.is_list());
         match self.last.replace(current) {
+            // A further item of the same list.
             Some(last @ (_, true)) if last == current => out.push(','),
             last => {
                 let before = last.map_or("{", |(_, was_list)| if was_list { "]," } else { "," });
@@ -111,6 +114,7 @@ impl Object {
             Kind::String => {
                 out.push_str(&serde_json::to_string(str::from_utf8(&value).ok()?).ok()?);
             }
+            // A packed list of numbers.
             packed => {
                 while !value.is_empty() {
                     write_number(out, &packed, decode_varint(&mut value).ok()?)?;

@@ -7,6 +7,9 @@
 //! pages. The kernel's figure can only lower the result. It accounts for memory that no estimate covers.
 //!
 //! The functions here read no clock and do no I/O.
+//!
+//! A stop is the restriction under which a group refuses requests that add data. An index is loaded while its group is in use. In
+//! a [`Footprint`], `resident_bytes` is the index's current memory, and `loaded_bytes` is its size when it is loaded.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,7 @@ pub(crate) enum Stop {
     /// Only large requests. Small ones pass, as they do just beyond a quota, because a client may need a write to
     /// record its compaction.
     Large,
+    /// Every request that adds data.
     All,
 }
 
@@ -40,6 +44,7 @@ impl Stop {
 
 pub(crate) type Stops = BTreeMap<GroupId, Stop>;
 
+/// The result of [`decide`]: the groups that must stop growing, and the group to warn about.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub stops: Stops,
@@ -77,6 +82,7 @@ impl Memory {
         self.capacity_bytes().saturating_sub(self.index_bytes)
     }
 
+    /// Returns the free memory according to the kernel, less an eighth of the limit as a safety margin.
     fn measured_free_bytes(self) -> u64 {
         self.available_bytes.saturating_sub(self.limit_bytes / 8)
     }
@@ -109,9 +115,11 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let equal_part = shared / resident.clone().count().max(1) as u64;
 
     let largest = groups.iter().map(|it| it.loaded_bytes).max().unwrap_or(0);
+    // An index is small if it has at most an eighth of the size of the largest one.
     let small_index_bytes = shared.min(largest / 8);
     let small_indexes = resident.filter(|it| it.loaded_bytes <= small_index_bytes);
     let used: u64 = small_indexes.map(|it| it.resident_bytes).sum();
+    // The kernel counts as having memory while more than a sixteenth of the limit is available.
     if used <= shared && memory.available_bytes > memory.limit_bytes / 16 {
         equal_part.max(small_index_bytes)
     } else {
@@ -129,6 +137,7 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> 
     let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
     let exempt_limit = exempt_bytes(memory, groups);
 
+    // The directory, the group that holds the cluster's metadata, is never stopped.
     let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
     let mut stops = Stops::new();
     // Groups that grew one after another may each fit alone, and fail only when their clients all return at once.

@@ -1,6 +1,6 @@
 //! Requests with `grpc-encoding: gzip` are decompressed before a service sees them.
 //!
-//! The decompressed bytes count against the client's memory budget, and the time against its connection's balance.
+//! The decompressed bytes count against the client's memory budget, and the time against its connection's rate limit.
 //! Tonic's own decompression would count neither.
 
 use std::io::{self, Write};
@@ -47,9 +47,11 @@ pub(super) fn decompressed(body: Body, call: Arc<OpenCall>) -> Body {
     }))
 }
 
+/// Splits a request body into gRPC messages, and decompresses each.
 struct Messages {
     body: BodyDataStream,
     buffer: BytesMut,
+    /// The number of decompression steps so far.
     steps: usize,
     call: Arc<OpenCall>,
 }
@@ -66,6 +68,7 @@ impl Messages {
                 }
                 if self.buffer.len() >= PREFIX_BYTES + length {
                     let message = self.buffer.split_to(PREFIX_BYTES + length).freeze();
+                    // The flag 1 marks a compressed message.
                     return match flag {
                         1 => self.inflate(&message[PREFIX_BYTES..]).await.map(Some),
                         _ => Ok(Some(message)),

@@ -28,6 +28,7 @@ const PIECE_BYTES: usize = 16 << 10;
 /// The body that the service reads.
 pub(super) struct ReadAhead {
     buffer: Arc<Mutex<Buffer>>,
+    /// Stops the future that fills the buffer.
     reading: AbortHandle,
     /// Keeps the buffer's memory reserved. The buffer can outlive a call that the client resets.
     _call: Arc<OpenCall>,
@@ -39,6 +40,7 @@ struct Buffer {
     bytes: VecDeque<u8>,
     /// How the stream ended. The service sees this after the buffered bytes.
     end: Option<Result<(), Status>>,
+    /// The waker of the service, while it waits for bytes.
     service: Option<Waker>,
 }
 
@@ -108,6 +110,7 @@ impl Body for ReadAhead {
                     buffer.service = Some(cx.waker().clone());
                     return Poll::Pending;
                 };
+                // An error is returned once. Later polls see a normal end.
                 return Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err));
             }
             1..=PIECE_BYTES => std::mem::take(&mut buffer.bytes).into(),

@@ -23,10 +23,11 @@ use crate::groups::route::{Authority, host_of};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
-/// The path that returns the rows of the tenant table. No gRPC method provides them.
+/// The path that returns the rows of the table of tenants (the owners of groups). No gRPC method provides them.
 const TENANTS: &str = "/console/tenants";
-/// The path that returns the restore points of a tenant, given the id of one of its groups.
+/// The path that returns the times to which a tenant's backup can be restored, given the id of one of its groups.
 const RESTORE_POINTS: &str = "/console/restore-points/{group}";
+/// The name and the contents of each static file.
 const FILES: [(&str, &str); 15] = [
     ("index.html", include_str!("page/index.html")),
     ("style.css", include_str!("page/style.css")),
@@ -121,6 +122,7 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     ))
 }
 
+/// Checks the request's origin, and that its client has at least the role for reading. Audits a refusal for lack of the role.
 fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
     check_origin(node, head)?;
     let allowed = node.gate.check_role(&head.extensions, Role::Read);
@@ -156,6 +158,7 @@ async fn serve_json(
     }
 }
 
+/// Authorizes a JSON request, and passes it to the gRPC method at `path`.
 async fn call(
     services: Router,
     node: &NodeParts,

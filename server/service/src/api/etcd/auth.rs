@@ -1,6 +1,10 @@
 //! `etcdserverpb.Auth`: users, roles and permissions.
 //!
 //! The state machine holds the rules ([`multiraft_kv::auth`]). This service hashes each password before it is proposed.
+//!
+//! The [`Gate`] is the path to a group's log and state. Its `barrier` waits until a read is linearizable, its `ask` methods query
+//! the state machine on a blocking thread, and `sign_for` fills in a response header. Its `answers` are the memory budget for
+//! responses.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
@@ -69,6 +73,7 @@ impl<B: Backend> AuthService<B> {
         let (group, from) = self.gate.sender(request)?;
         self.gate.barrier(group, false).await?;
         self.gate.check(group, &from, Need::Root).await?;
+        // `member` is set if the node runs as an etcd member, which can configure the hash cost. Zero selects the default cost.
         let cost = self
             .gate
             .mode()
@@ -163,6 +168,7 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             return Err(refused(Refusal::Auth(refusal)));
         }
+        // A group that was restored from a snapshot has no key for signing tokens yet.
         if self.gate.mode().member().is_some() {
             self.gate.replace_blank_key(needed).await?;
         }

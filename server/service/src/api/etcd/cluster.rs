@@ -1,4 +1,8 @@
 //! `etcdserverpb.Cluster`: lists and changes the members of a group.
+//!
+//! A node runs either as an etcd member, which serves one group (`mode().member()` is set), or as a host of many groups. An
+//! unstarted member is one that was added and has never run. It is a learner until it starts, and its node id encodes the role
+//! that it was added with ([`Invitation`]).
 
 mod reach;
 
@@ -39,12 +43,14 @@ const NOT_IN_SYNC: &str =
 
 /// etcd's `Cluster` service.
 pub struct ClusterService<B> {
+    /// The path to each group's log and state, which also checks the caller's permissions.
     pub(crate) gate: Gate<B>,
     pub(crate) operations: Arc<Operations>,
 }
 
 /// How a client reached this node and selected its group. The client URLs in the response depend on it.
 struct RequestOrigin {
+    /// The host and port that the client has used.
     authority: Option<String>,
     selection: GroupSelection,
 }
@@ -67,6 +73,7 @@ impl<B: Backend> ClusterService<B> {
         })
     }
 
+    /// Returns how the client has selected its group.
     fn selection<T>(
         &self,
         request: &Request<T>,
@@ -92,6 +99,7 @@ impl<B: Backend> ClusterService<B> {
             });
         }
         if request.metadata().contains_key(GROUP_METADATA)
+            // The client's certificate is restricted to one group.
             || self.gate.certified(request.extensions())?.is_some()
         {
             return Ok(GroupSelection::Explicit);
@@ -99,7 +107,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(GroupSelection::Default(self.gate.configured_default()?))
     }
 
-    /// Returns the members in etcd's form. A witness serves no client, so it has no client URL.
+    /// Returns the members in etcd's form. A witness votes but stores no data, and serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
         let own = self.operations.node.about.node;
         let peers = self.operations.node.gate.backend().peer_entries();
@@ -119,6 +127,7 @@ impl<B: Backend> ClusterService<B> {
         let member = |(&node, member): (&NodeId, &membership::Member)| {
             let is_unstarted = is_unstarted(membership, node);
             let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
+                // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
                 (Some(member), _) if node == own => {
                     (member.name.clone(), member.client_urls.clone())
@@ -245,6 +254,7 @@ impl<B: Backend> ClusterService<B> {
         Err(Status::failed_precondition(refusal))
     }
 
+    /// Converts etcd's member id to a node id. Fails if the group has no such member.
     fn member(&self, group: GroupId, id: u64) -> Result<NodeId, Status> {
         let membership = self.membership(group)?;
         let node = u32::try_from(id).ok().and_then(NodeId::new);
@@ -253,6 +263,7 @@ impl<B: Backend> ClusterService<B> {
     }
 }
 
+/// Parses a peer URL of the form `http(s)://HOST:PORT`.
 fn peer_address(url: &str) -> Option<PeerAddress> {
     let url: Uri = url.trim().parse().ok()?;
     let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
@@ -270,6 +281,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let address = self.unused_address(group, &request.peer_ur_ls, None)?;
+        // In the Node API, a learner is called an observer, and a voter a member.
         let role = if request.is_learner {
             Role::Observer
         } else {

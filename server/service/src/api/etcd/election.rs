@@ -1,4 +1,7 @@
 //! `v3electionpb.Election`: leader election among clients. A candidate leads until it resigns or its lease expires.
+//!
+//! The [`Gate`] is the path to a group's log and state. A [`Binding`] ties a long call to the name by which its client chose the
+//! group, and `guard` ends the call if that name no longer refers to the group.
 
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{
@@ -36,6 +39,7 @@ impl<B: Backend> ElectionService<B> {
     ) -> Result<MessageStream<LeaderResponse>, Status> {
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
+        // Waits until the local replica can serve a serializable read.
         binding.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
         let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
@@ -120,6 +124,7 @@ async fn observe<B: Backend>(
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let group = binding.group;
+    // Notifies of each new revision of the group.
     let mut revisions = gate.backend().machine().news(group);
     let mut last = 0;
     loop {
@@ -133,6 +138,7 @@ async fn observe<B: Backend>(
             .transpose()?;
         if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
             last = kv.mod_revision;
+            // Reserves the response's memory until the client has read it.
             let held = gate.answers().hold(group, kv.encoded_len())?;
             let response = LeaderResponse {
                 header: Some(header),
@@ -144,6 +150,7 @@ async fn observe<B: Backend>(
     }
 }
 
+/// Returns the election's name and the queue entry that a leader key describes.
 fn entry_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, QueueEntry), Status> {
     let missing = || Status::unknown("\"leader\" field must be provided"); // etcd has no code for it
     let leader = leader.ok_or_else(missing)?;

@@ -1,4 +1,8 @@
 //! `etcdserverpb.KV`: reads and writes of keys.
+//!
+//! The [`Gate`] is the path to a group's log and state. A read takes these steps: `ticket` waits for the group's rate limit,
+//! `barrier` waits until the replica is current enough, `read_on` reads on a blocking thread, and `sign_for` fills in the
+//! response header. The gate's `answers` are the memory budget for responses that clients have not read.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -52,6 +56,7 @@ impl<B: Backend> KvService<B> {
     ) -> Result<MessageStream<RangeStreamResponse>, Status> {
         let (call, group, from) = self.enter(&request)?;
         let request = request.into_inner();
+        // A range in key order is read part by part. Any other order needs the whole result first.
         if is_in_key_order(&request) {
             let count = RangeRequest {
                 count_only: true,
@@ -93,6 +98,7 @@ impl<B: Backend> KvService<B> {
         mut last: RangeResponse,
         sink: Sink<RangeStreamResponse>,
     ) -> Result<(), Status> {
+        // `more` is true if a limit is set, and the range has more keys than that.
         last.more = (1..last.count).contains(&request.limit);
         if request.revision <= 0 {
             request.revision = last.header.unwrap_or_default().revision;
@@ -130,6 +136,7 @@ impl<B: Backend> KvService<B> {
         }
     }
 
+    /// Admits a range read, waits for its read barrier, and reads: directly from memory if possible, or else on a thread.
     async fn read_after(
         &self,
         group: GroupId,
@@ -194,12 +201,14 @@ impl<B: Backend> KvService<B> {
         Ok(needed)
     }
 
+    /// Proposes a write, and reserves memory for its response.
     async fn write<A: Answer>(
         &self,
         group: GroupId,
         from: &Credentials,
         request: command::Request,
     ) -> Reply<A> {
+        // A response that may contain values needs memory, so check for it before the write takes effect.
         if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
             self.gate.answers().check_reserve(group)?;
         }
@@ -225,6 +234,7 @@ impl<B: Backend> KvService<B> {
             .ticket(group, from, Kind::Scan, txn_bytes(request))
             .await?;
         let needed = self.barrier(&mut permit, group, is_serializable).await?;
+        // Refuse a transaction that would visit too many keys. `reach` describes the keys that it may visit.
         if let Some(reach) = self
             .gate
             .backend()
@@ -239,6 +249,7 @@ impl<B: Backend> KvService<B> {
             group,
             from,
             move |machine, from, should_continue| {
+                // Evaluates the transaction without the log.
                 machine.consult(group, needed, from, &request, should_continue)
             },
         );
@@ -308,6 +319,7 @@ impl<B: Backend> Kv for KvService<B> {
         let request = request.into_inner();
         check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
         let read = |is_serializable| call.read_only_txn(group, &from, &request, is_serializable);
+        // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
         if let Some(needs) = Consultation::of(&request)
             && let Some(response) =
                 local_or_linearizable(needs == Consultation::Serializable, read).await?

@@ -5,6 +5,9 @@
 //!   sequential client.
 //! - A renewal returns the full TTL if it completes within 0.4 s. The time beyond that is rounded up to whole seconds, and
 //!   subtracted from the TTL. If no time is left, the node renews the lease again.
+//!
+//! The [`Gate`] is the path to a group's log and state. Its `barrier` waits until a read is linearizable, and `sign_for` fills in
+//! a response header. A [`Binding`] ties a stream to the name by which its client chose the group.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -114,7 +117,9 @@ impl<B: Backend> Lease for LeaseService<B> {
             let reserve = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
                 () = keep_alive(requests, responses.clone(), reserve, renew) => {}
+                // The name no longer refers to this group.
                 status = binding.broken() => drop(responses.send(Err(status)).await),
+                // The stream must move to another member.
                 status = gate.evicted(group) => drop(responses.send(Err(status)).await),
             }
         });
@@ -128,6 +133,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (gate, group, from) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let needed = gate.barrier(group, false).await?;
+        // Listing the keys needs the permission to read them. The TTL alone needs only a known user.
         let need = if keys { Need::Lease(id) } else { Need::Known };
         let lease = self
             .gate

@@ -1,4 +1,7 @@
 //! `v3lockpb.Lock`: distributed locks. A client holds a lock until it unlocks it or its lease expires.
+//!
+//! The [`Gate`] is the path to a group's log and state. A [`Binding`] ties a waiting call to the name by which its client chose
+//! the group, and `guard` ends the call if that name no longer refers to the group.
 
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};

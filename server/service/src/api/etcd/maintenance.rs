@@ -1,4 +1,8 @@
 //! `etcdserverpb.Maintenance`: a replica's status, alarms, hashes and snapshots, and leadership transfer.
+//!
+//! The [`Gate`] is the path to a group's log and state. Its `admit` checks the caller's permission, `barrier` waits for a
+//! linearizable (`false`) or serializable (`true`) read, `ask` queries the state machine, and `sign_for` fills in a response
+//! header.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +95,7 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(alarms)
     }
 
+    /// Returns the alarms that clients have raised.
     async fn client_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
         self.gate
             .ask(group, move |machine| machine.client_alarms(group))
@@ -130,6 +135,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let need = if is_get { Need::Known } else { Need::Root };
         let group = self.gate.admit(&request, need.clone()).await?;
         self.catch_up(group).await?;
+        // Check again, because catching up may have applied new access rules.
         self.gate.admit(&request, need).await?;
         let request = request.into_inner();
         let alarm = AlarmMember {
@@ -142,6 +148,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             Ok(AlarmAction::Get) => alarms
                 .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
+            // Raise or disarm a client's alarm, through the log.
             Ok(action) if action == AlarmAction::Activate || is_raised => {
                 match self
                     .gate
@@ -152,12 +159,14 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     _ => return Err(BackendError::Timeout.into()),
                 }
             }
+            // Disarm a CORRUPT alarm that a node has raised.
             Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&alarm) => {
                 let end = command::Request::Alarm(request);
                 return Ok(Response::new(
                     self.gate.propose(group, &Credentials::None, end).await?,
                 ));
             }
+            // There is nothing to disarm.
             Ok(_) => alarms.retain(|known| *known == alarm),
             Err(_) => {
                 return Err(Status::invalid_argument(
@@ -208,6 +217,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             .gate
             .ask(group, move |machine| machine.defragment(group));
         done.await?;
+        // Compact the Raft log too, which may still contain the deleted values.
         self.gate.backend().empty_log(group);
         let header = self.gate.header(group, 0);
         Ok(Response::new(DefragmentResponse { header }))
@@ -246,6 +256,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .gate
                     .check_role(request.extensions(), Role::Operate)
                     .is_ok());
+        // The log index that the snapshot must include.
         let index = if is_operator {
             gate.copy_point(group).await?.index
         } else {

@@ -36,6 +36,7 @@ pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Sen
 /// The messages of a response stream, each with its memory reservation.
 pub(super) struct MessageStream<T> {
     messages: mpsc::Receiver<Result<(T, Option<ResponseReservation>), Status>>,
+    /// Whether the trailers were sent.
     has_ended: bool,
 }
 
@@ -70,6 +71,7 @@ where
     tokio::spawn(async move {
         tokio::select! {
             biased;
+            // The client has disconnected.
             () = sender.closed() => {}
             end = producing => if let Err(status) = end {
                 drop(sender.send(Err(status)).await);
@@ -102,6 +104,7 @@ pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
         .route(OBSERVE, post(observe))
 }
 
+/// Decodes the single request message, calls `method`, and returns its stream as the response body.
 async fn serve<Q, T, F>(
     request: axum::extract::Request,
     method: impl FnOnce(Request<Q>) -> F,
@@ -134,6 +137,7 @@ impl<T: Message> hyper::body::Body for MessageStream<T> {
         if self.has_ended {
             return Poll::Ready(None);
         }
+        // A closed channel ends the stream with the status OK.
         let frame = match ready!(self.messages.poll_recv(cx)).unwrap_or_else(|| Err(Status::ok("")))
         {
             Ok((message, held)) => {

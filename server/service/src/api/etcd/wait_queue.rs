@@ -3,6 +3,9 @@
 //! Each client has a key below the name, attached to its lease. The client whose key was created first holds the name. Each other
 //! client waits until its predecessor's key is deleted. The keys are ordinary keys, so clients that implement the lock recipe
 //! themselves join the same queue.
+//!
+//! The [`Gate`] is the path to a group's log and state. The state machine's methods that end in `_now` read only memory, and
+//! return `None` instead of waiting.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -30,7 +33,7 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outage::LOOK_PERIOD;
 
-/// The delay before a read is retried that found the group's state being modified.
+/// The delay before a read is retried if the group's state was being modified.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The number of attempts to leave a queue. An attempt fails while the group is throttled or has no leader.
@@ -53,6 +56,7 @@ pub(crate) struct WaitQueue<B: Backend> {
     gate: Gate<B>,
     group: GroupId,
     from: Credentials,
+    /// The name and a slash. Each entry's key starts with it.
     prefix: Vec<u8>,
 }
 
@@ -91,7 +95,8 @@ impl<B: Backend> WaitQueue<B> {
             failure: only(Request::RequestRange(get(&entry.key))),
             ..when(created(&entry), Request::RequestPut(put))
         });
-        // Wait until a cancelled call for the same key has left. Otherwise it would delete the key that its retry has found.
+        // Wait until an earlier, cancelled call for the same key has left the queue. Otherwise that call would delete the key
+        // that this call has found.
         let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
         // A proposal cannot be withdrawn. A separate task therefore waits for it, and drops the waiter if the client has gone.
         let (mut call, _is_open) = oneshot::channel::<()>();
@@ -125,6 +130,7 @@ impl<B: Backend> WaitQueue<B> {
         Ok(waiter)
     }
 
+    /// Returns the key of the permit that serializes the joining and leaving of one entry on this node.
     fn permit_key(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         // An anonymous call is refused only after it has its permit, so it gets a separate key and cannot block a user's call.
@@ -202,6 +208,7 @@ impl<B: Backend> WaitQueue<B> {
             pending_cost.add(&tenant, Cost::of_waking(1)).await;
             match condition(backend.machine()) {
                 Some(true) => {
+                    // Check again after `LOOK_PERIOD`, even without a notification.
                     let changed = tokio::time::timeout(LOOK_PERIOD, revisions.changed()).await;
                     changed.unwrap_or(Ok(())).map_err(gone)?;
                 }
@@ -269,6 +276,7 @@ impl<B: Backend> WaitQueue<B> {
         }))
     }
 
+    /// Returns a request for the first entry of the queue, in the given order of creation.
     fn all(&self, order: SortOrder) -> RangeRequest {
         let mut end = self.prefix.clone();
         if let Some(last) = end.last_mut() {
@@ -284,6 +292,7 @@ impl<B: Backend> WaitQueue<B> {
         }
     }
 
+    /// Runs a linearizable read.
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let group = self.group;
         let needed = self.gate.barrier(group, false).await?;
@@ -310,6 +319,7 @@ fn get(key: &Bytes) -> RangeRequest {
     }
 }
 
+/// Returns a transaction that runs `then` if `compare` holds.
 fn when(compare: Compare, then: Request) -> TxnRequest {
     TxnRequest {
         compare: vec![compare],
@@ -346,7 +356,9 @@ fn created(entry: &QueueEntry) -> Compare {
 pub(crate) struct Waiter<B: Backend> {
     queue: Arc<WaitQueue<B>>,
     entry: QueueEntry,
+    /// Whether the client has got the name. Its entry then stays.
     is_granted: bool,
+    /// The memory for the task that joins or leaves.
     reservation: Arc<Reservation<GroupId>>,
     /// The key's permit, held while the call joins. A call that is cancelled at that point leaves under the same permit.
     permit: Option<OwnedSemaphorePermit>,
@@ -359,6 +371,7 @@ impl<B: Backend> Waiter<B> {
     /// because the group may change constantly, and hundreds of clients may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
+        // Notifies of each new revision of the group.
         let mut revisions = queue.gate.backend().machine().news(queue.group);
         loop {
             revisions.mark_unchanged();

@@ -57,6 +57,7 @@ const MAX_QUEUED_RESPONSES: usize = 4;
 /// once per watcher.
 #[derive(Debug)]
 pub struct WatchService<B> {
+    /// The path to each group's log and state.
     gate: Gate<B>,
     dispatchers: Arc<Dispatchers>,
 }
@@ -83,9 +84,11 @@ impl<B: Backend> WatchService<B> {
         self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<http::Response<Body>, Status> {
+        // The binding ties the stream to the name by which its client chose the group.
         let (binding, from) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
+        // Wait until the replica can serve reads. Give up after one election without a leader, or if the stream must move.
         let opened = tokio::select! {
             biased;
             opened = binding.gate.barrier_if_led(group, true) => opened,
@@ -101,6 +104,7 @@ impl<B: Backend> WatchService<B> {
         })?;
         let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let dispatcher = self.dispatchers.of(&self.gate, group);
+        // The memory budget for unread responses.
         let budget = self.gate.answers().clone();
         let body = dispatcher.backlogs.body(stream, budget, group);
         let session = Session::new(

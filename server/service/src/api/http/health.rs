@@ -1,5 +1,8 @@
 //! The HTTP pages that etcd's tools expect beside the gRPC services: `/version`, `/health`, `/livez` (also as `/healthz`),
 //! `/readyz` and `/metrics`.
+//!
+//! The [`Gate`] is the path to a group's log and state. Its `meant_by` returns the group that a health check selects. A node runs
+//! either as a host of many groups, or as an etcd member with one group (`mode().member()` is set).
 
 pub(super) mod checks;
 
@@ -80,6 +83,7 @@ impl<'a> Query<'a> {
             .any(|part| part.split('=').next() == Some(key))
     }
 
+    /// Returns whether the query contains the pair `wanted`, such as `serializable=true`.
     fn has(self, wanted: &str) -> bool {
         self.0.split('&').any(|part| part == wanted)
     }
@@ -99,6 +103,7 @@ fn metrics_scope<B: Backend>(
     let role = gate.check_role(extensions, Role::Read);
     let shows_node = role.is_ok() && extensions.get::<PortGroup>().is_none();
     match role {
+        // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
         Ok(()) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
@@ -162,6 +167,7 @@ async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), 
     if gate.mode().member().is_some() && !gate.backend().has_leader(group) {
         return Err(Status::unavailable("RAFT NO LEADER"));
     }
+    // The member was added as a voter, and is still a learner.
     if gate.awaits_vote() {
         return Err(Status::unavailable("the member has no vote yet"));
     }
@@ -224,6 +230,7 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 ///
 /// Returns `None` if the request selects a group, if a default group exists, or if the node is not enrolled in a directory.
 fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
+    // The local copy of the records of the directory, which holds the cluster's metadata.
     let catalog = gate.backend().records().read();
     let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
     let default = gate

@@ -39,6 +39,7 @@ pub(crate) async fn call(
     head.uri = hyper::Uri::from_static(path);
     head.headers
         .insert(header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    // The body is one gRPC message: the flag 0 (not compressed), the length, and the bytes.
     let Ok(response) = services
         .call(Request::from_parts(
             head,

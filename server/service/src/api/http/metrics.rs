@@ -46,9 +46,11 @@ const COUNT_PERIOD: Duration = Duration::from_secs(2);
 pub struct Metrics {
     /// The metrics that are updated as events happen, instead of at each scrape.
     pub(crate) registry: Registry,
+    /// The handles of the node's engine, log and transport.
     pub(crate) node: NodeParts,
     pub(crate) calls: Arc<CallMetrics>,
     pub(crate) cluster: cluster::ClusterMetrics,
+    /// The measured round-trip times to peers.
     pub(crate) probes: group::Probes,
     /// The cached series of the groups and of the cluster, with the time at which they were computed.
     pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
@@ -89,6 +91,7 @@ impl Metrics {
         }
     }
 
+    /// Returns a group's `etcd_*` series and its counters, or `None` if this node has no replica of it.
     async fn of_group(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
         let counts = self.node.gate.counts(group)?;
         let replica = timeout(COUNT_PERIOD, self.node.host.status(&[group]))
@@ -100,6 +103,7 @@ impl Metrics {
         Some((registry, counts))
     }
 
+    /// Returns a page with the node's own series, and those in `others`.
     async fn with_node(&self, others: Vec<Registry>) -> Response {
         let mut counted = self.counted.lock().await;
         if counted
@@ -136,6 +140,7 @@ impl Metrics {
                 return (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response();
             }
         };
+        // A node that runs as an etcd member serves only one group.
         let sole = gate.mode().sole_group();
         match (uri.path(), group.or(sole), self.default_group()) {
             ("/metrics", Some(group), _) => self.group_page(group, sole.is_some()).await,
@@ -150,6 +155,7 @@ impl Metrics {
         }
     }
 
+    /// Serves the liveness or readiness check of the node itself. `judge` evaluates the node's current health.
     fn probe(&self, path: &str) -> Response {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let obstacle = match path {
@@ -163,6 +169,7 @@ impl Metrics {
         }
     }
 
+    /// Returns the series that count this node's groups by their condition.
     fn groups(&self, groups: &[GroupSummary]) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
         let mut sum = |name, help, of: &dyn Fn(&GroupSummary) -> u64| {
@@ -178,6 +185,7 @@ impl Metrics {
             "Groups whose replica here knows no leader",
             &|s| s.leader.is_none().into(),
         );
+        // A resting group is a quiesced one.
         sum("groups_resting", "Groups without work", &|s| {
             s.is_resting.into()
         });
@@ -207,6 +215,7 @@ impl Metrics {
             &|s| s.unapplied,
         );
         let backend = self.node.gate.backend();
+        // The results of the node's last health evaluation.
         let verdicts = backend.verdicts();
         for (name, help, count) in [
             (
@@ -240,6 +249,7 @@ impl Metrics {
         registry
     }
 
+    /// Returns the series of the node's disk, memory, clock and certificates. `disk_space` holds the total and the free bytes.
     fn node(&self, disk_space: Option<(u64, u64)>) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
         // Parsers of the classic text format refuse a page with the type `info`.
@@ -270,6 +280,7 @@ impl Metrics {
             ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
         );
         let usage = self.node.host.machine().usage();
+        // The groups that must stop growing because of this node's own memory.
         let memory = self.node.gate.admission.growth.own();
         for (name, help, value) in [
             (

@@ -12,7 +12,8 @@ use crate::admission::request_body::{RequestBody, read_message};
 use crate::methods::Method;
 use crate::net::forward::Forwarder;
 
-/// Returns the local response to a forwarded call, or an error if this node abandons the call first.
+/// Returns the local response to a forwarded call, or an error if the local replica becomes unable to serve it first. The peer
+/// that forwarded the call can then try another member.
 pub(super) fn hosted(
     reply: Reply,
     forwarder: Arc<Forwarder>,

@@ -1,6 +1,8 @@
 //! The headers that describe the client of a forwarded call.
 //!
 //! These headers are trusted only on a tunnel from a peer. If a client sets them itself, they are not passed on.
+//!
+//! A tunnel is an HTTP/2 connection between two nodes. The directory is the Raft group that holds the cluster's metadata.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,6 +51,7 @@ impl Credentials {
         head: &Parts,
         group: Option<&GroupRef>,
     ) -> Result<HeaderMap, Status> {
+        // Enough for the usual number of headers.
         let mut headers = HeaderMap::with_capacity(12);
         for name in [
             "content-type",
@@ -121,6 +124,7 @@ pub(super) fn outgoing(
     mut headers: HeaderMap,
     group: Option<&GroupRef>,
 ) -> Result<Parts, Status> {
+    // The tunnel determines the destination, so the authority is a placeholder.
     let (path, uri) = (
         head.uri.path(),
         Uri::builder().scheme("http").authority("peer"),

@@ -1,4 +1,8 @@
 //! The receiving end of a forwarded call: verifies the client's identity, and declines calls that the local replica cannot serve.
+//!
+//! Calls arrive on a tunnel, an HTTP/2 connection from a peer. A replica's [`Fitness`] says how well it can serve. In the first
+//! [`Round`], only a fit replica accepts a call. If all members decline, the peer offers the call again as a last resort. The
+//! directory is the Raft group that holds the cluster's metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,6 +45,7 @@ pub(super) struct VerifiedChains {
 }
 
 impl VerifiedChains {
+    /// Returns the cached chains. First clears the cache if it is too old or too large, or if the verifier was replaced.
     fn chains(
         &mut self,
         verifier: &Arc<dyn ClientCertVerifier>,
@@ -107,6 +112,7 @@ impl Forwarder {
         }
         let group = with_metadata(request, |metadata, known| {
             if is_page {
+                // A client with any role may request the pages of any group.
                 gate.meant_by(metadata, known)
             } else {
                 gate.group_of(metadata, known)
@@ -116,9 +122,11 @@ impl Forwarder {
             request.extensions_mut().insert(PortGroup(group));
         }
         let fitness = match self.fitness_for_peers(group) {
+            // A request about this member, such as its status, can be served as a last resort by any replica with a state.
             Fitness::Unable if !method.is_forwardable() && self.node.events.is_ready(group) => {
                 Fitness::Sick
             }
+            // A drained node accepts data calls only as a last resort.
             Fitness::Fit if method.is_forwardable() && self.has_drained(group) => Fitness::Waiting,
             fitness => fitness,
         };
@@ -157,6 +165,7 @@ impl Forwarder {
     /// group continues without this replica.
     pub async fn abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
+        // Allow one election for a read, and two for a write, before the first check.
         tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;
         loop {
             let fitness = self.fitness_for_peers(group);
@@ -170,6 +179,8 @@ impl Forwarder {
         }
     }
 
+    /// Returns whether the group continues without this replica: its disk hangs while committed entries wait, or it is connected
+    /// to neither the leader nor any other member with data.
     async fn is_left_behind(&self, group: GroupId) -> bool {
         if self.node.gate.backend().obstacle(group) == Some(Obstacle::Stuck) {
             let replica = self.node.host.status(&[group]).await;

@@ -30,11 +30,14 @@ use crate::telemetry::calls::code_in;
 pub(super) struct Offer<'a> {
     forwarder: &'a Forwarder,
     pub head: Parts,
+    /// The request's body.
     upload: Upload,
     method: Method,
     client: Credentials,
+    /// The call's share of its client's memory budget.
     call: &'a OpenCall,
     began: Instant,
+    /// Tracks a KV call, so that a slow member is tried later next time.
     attempt: Option<Attempt<'a>>,
 }
 
@@ -51,6 +54,7 @@ pub(super) enum Offered {
 enum Reply {
     Taken(Response<Body>),
     Declined(Fitness),
+    /// The member has stopped responding. The call is safe to repeat.
     Overdue,
 }
 
@@ -92,6 +96,7 @@ impl<'a> Offer<'a> {
                 .ok_or_else(without_tls);
         };
         let lane = self.lane(&head)?;
+        // After the timeout, the call is not retried any more.
         let is_last = self.began.elapsed() > ROUTE_TIMEOUT;
         let (mut declined, mut is_overdue) = (Vec::new(), false);
         for member in &route.members {
@@ -132,8 +137,8 @@ impl<'a> Offer<'a> {
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
-    /// Returns whether this node handles a call that no member accepts. If the directory has no record of the group, the local
-    /// error is the most informative.
+    /// Returns whether this node handles a call that no member accepts. If the directory (the cluster's metadata) has no record
+    /// of the group, the local error is the most informative.
     fn falls_back(&self, route: &Route) -> bool {
         self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
     }
@@ -197,6 +202,7 @@ impl<'a> Offer<'a> {
                 .await?;
             let (body, start) = self.upload.offer();
             let request = Request::from_parts(head.clone(), body);
+            // `try_call` gives up as soon as the peer counts as down.
             let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
                 connection.try_call(request).await?
             } else {

@@ -2,6 +2,8 @@
 //!
 //! A unary request is buffered within the client's memory budget. A response passes frame by frame, as fast as its client reads.
 //! The tunnel's connection-level flow-control window cannot be exhausted. The window of each response is charged to its group.
+//!
+//! A tunnel is the HTTP/2 connection between two nodes that carries forwarded calls.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -98,6 +100,7 @@ impl Upload {
         }
     }
 
+    /// Releases a bidirectional stream to the member that has accepted the call.
     pub fn start(&mut self, start: Option<oneshot::Sender<Body>>) {
         if let (Self::Duplex(body), Some(start)) = (self, start) {
             drop(start.send(std::mem::take(body))); // the member may have ended the call
@@ -128,6 +131,7 @@ pub(super) async fn relay(
     (admission, group): (&Admission, GroupId),
 ) -> Result<Response<Body>, Status> {
     let (mut head, body) = response.into_parts();
+    // A status in the headers means that the response has no body.
     if head.headers.contains_key("grpc-status") {
         return Ok(Response::from_parts(head, Body::empty()));
     }
@@ -158,6 +162,7 @@ pub(super) async fn relay(
             .and_then(Frame::data_ref)
             .map_or(0, |data| held_bytes(data, protocol));
         let charged = charge(admission, group, bytes).await;
+        // A write has taken effect, so its error must not invite a retry.
         if let Some(charged) = charged.map_err(|busy| {
             if method.is_repeatable() {
                 busy
@@ -186,6 +191,7 @@ pub(super) async fn relay(
 
 /// Returns the maximum number of bytes that this node buffers of a unary response that begins with `first`.
 fn held_bytes(first: &[u8], protocol: Protocol) -> usize {
+    // The buffered bytes are bounded by twice the flow-control window of a call.
     let window = 2 * CALL_WINDOW_BYTES as usize;
     let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
     let message = first.first_chunk().map_or(window, length);
@@ -239,6 +245,7 @@ async fn charge_while_unread(
         else {
             continue;
         };
+        // The client is not reading. Reserve memory for what the tunnel may buffer, or else end the stream.
         let Some(_unread) = budget.room_for(group, 2 * STREAM_WINDOW_BYTES as usize) else {
             let why = "the stream was not read, and its memory is needed";
             break BackendError::Unavailable(why.to_owned()).into();

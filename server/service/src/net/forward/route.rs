@@ -1,6 +1,9 @@
 //! Decides whether a call is served on this node, or to which nodes it is forwarded.
 //!
 //! The routing functions return `None` for a call that stays on this node, and an error for a call that this node refuses.
+//!
+//! The directory is the Raft group that holds the cluster's metadata. An enrolled node has a copy of its records, the
+//! [`Catalog`]. A replica's [`Fitness`] says how well it can serve a call. A witness is a member that votes but stores no data.
 
 use std::time::{Duration, Instant};
 
@@ -33,8 +36,11 @@ type RouteResult = Result<Option<ForwardTarget>, Status>;
 pub(crate) enum Protocol {
     /// With one of the official gRPC libraries, which spread calls over their endpoints.
     BalancedGrpc,
+    /// With any other gRPC client.
     Grpc,
+    /// Through etcd's JSON gateway.
     Json,
+    /// As a plain HTTP request for a page.
     Page,
 }
 
@@ -89,6 +95,7 @@ impl Forwarder {
         (is_selected || matches!(target, ForwardTarget::Nodes(_))).then_some(target)
     }
 
+    /// Routes a call to the node's own services. It is forwarded if its metadata names another node.
     fn route_to_node(
         &self,
         metadata: &MetadataMap,
@@ -125,6 +132,7 @@ impl Forwarder {
         })))
     }
 
+    /// Routes a call for a group. `group` is the result of resolving the group on this node.
     fn route_to_group(
         &self,
         group: Result<GroupId, Status>,
@@ -183,6 +191,7 @@ impl Forwarder {
         if method.is_forwardable() {
             return self.fitness(group);
         }
+        // A pinned group is one whose members the operator manages, instead of the directory.
         let is_member = if record.is_none_or(|record| record.is_pinned) {
             self.node.events.term(group).is_some()
         } else {
@@ -216,6 +225,7 @@ impl Forwarder {
         let candidate = |node: NodeId, address: &PeerAddress| Candidate {
             node,
             is_down: self.agent.links.is_down(node, address),
+            // The member was slow recently, or the operator has put its node into maintenance.
             is_late: id.is_some_and(|id| self.node.gate.backend().attempts.is_late(id, node))
                 || (catalog.node(node.get())).is_some_and(|it| it.wish() == Wish::Maintenance),
             is_near: match record.and(catalog.node(node.get())) {
@@ -243,7 +253,7 @@ impl Forwarder {
     }
 
     /// Fails with UNAVAILABLE while a local replica has neither state nor a record in the directory, because an unknown name
-    /// could be that replica's. A witness is in this condition while the directory adopts its group.
+    /// could be that replica's. A witness is in this condition while its existing group is being added to the directory.
     pub(super) fn check_all_recorded(&self) -> Result<(), Status> {
         let (events, catalog) = (&self.node.events, self.node.gate.backend().catalog());
         let is_unknown = |group: &GroupId| {

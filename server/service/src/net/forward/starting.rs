@@ -33,6 +33,7 @@ pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
 }
 
 async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
+    // The second builder has the HTTP settings for tunnels.
     let [_, builder] = builders(u32::MAX);
     let builder = builder.http2_only();
     let served = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
@@ -50,6 +51,7 @@ async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
 }
 
 async fn decline(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
+    // Read the request first, because frames for an ended stream count as errors of the connection.
     if !Method::of(request.uri().path()).has_request_stream() {
         while let Some(Ok(_)) = request.frame().await {}
     }

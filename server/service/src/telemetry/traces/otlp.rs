@@ -72,6 +72,7 @@ pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
         let sent = client
             .export(ExportTraceServiceRequest { resource_spans })
             .await;
+        // Warn only about the first failure in a row.
         if !std::mem::replace(&mut is_failing, sent.is_err())
             && let Err(status) = sent
         {
@@ -80,6 +81,7 @@ pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
     }
 }
 
+/// Returns the spans of a request's stages, and their parent span.
 fn spans(request: SlowRequest) -> Vec<Span> {
     let span_id = || rand::random::<[u8; 8]>().to_vec();
     let mut whole = Span {

@@ -45,11 +45,12 @@ pub(super) enum GroupSelection {
 }
 
 impl GroupSelection {
-    /// Returns the host and port at which the client reaches its group on `peer`, or `None` if no address selects
-    /// the group there.
+    /// Returns the host and port at which the client reaches its group on `peer`, or `None` if no address selects the group
+    /// there. An [`Entry`] holds the addresses and settings that a peer advertises.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
         let (label, shared_domain) = match self {
+            // The peer reports another default group id, so a host name must select the group.
             Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
                 (format!("g{group}"), None)
             }

@@ -32,15 +32,19 @@ pub(super) type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 struct Renewals<R> {
     /// The number of requests for each waiting lease.
     request_counts: BTreeMap<i64, usize>,
+    /// The ids of the leases whose renewal is not proposed yet, the oldest first.
     waiting: VecDeque<(i64, Option<R>)>,
+    /// The renewals in progress, the oldest first.
     proposed: VecDeque<Proposed<R>>,
 }
 
+/// A renewal that is being proposed.
 struct Proposed<R> {
     id: i64,
     task: JoinHandle<RenewalResult>,
     /// A lower bound for the time at which the leader applies the renewal.
     began: Instant,
+    /// The number of requests that wait for this renewal.
     requests: usize,
     reservation: Option<R>,
 }
@@ -52,6 +56,7 @@ impl<R> Drop for Proposed<R> {
 }
 
 impl<R> Renewals<R> {
+    /// Adds a request. It joins an unfinished renewal of the same lease if there is one.
     fn add(&mut self, id: i64, reservation: Option<R>) {
         let is_open =
             |proposed: &&mut Proposed<R>| proposed.id == id && !proposed.task.is_finished();
@@ -96,6 +101,7 @@ impl<R> Renewals<R> {
 /// Returns the whole seconds that a lease is guaranteed to have left. The client counts them from the response, which may have
 /// waited for a leader or behind a slower renewal.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
+    // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. The time beyond that margin is rounded up.
     let lost = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
     ttl.saturating_sub_unsigned(lost.as_secs() + u64::from(lost.subsec_nanos() > 0))
 }
@@ -157,6 +163,7 @@ pub(super) async fn keep_alive<F, R>(
         if !has_more_requests && renewals.proposed.is_empty() {
             return;
         }
+        // The memory for one more waiting lease.
         let next = reserve(0);
         let may_read = has_more_requests
             && (next.is_some() || renewals.proposed.is_empty())

@@ -58,6 +58,7 @@ pub(super) struct BacklogBody {
 }
 
 impl Backlogs {
+    /// Registers a new stream, and returns its response body.
     pub fn body(
         &self,
         responses: Responses,
@@ -71,6 +72,7 @@ impl Backlogs {
             blocked_since: None,
         }));
         let all = &mut self.0.lock().all;
+        // Remove ended streams before the vector grows. The spare capacity keeps these scans rare.
         if all.len() == all.capacity() {
             all.retain(|backlog| backlog.strong_count() > 0);
             all.reserve(all.len());
@@ -102,6 +104,7 @@ impl Backlogs {
 }
 
 impl Backlog {
+    /// Ends the stream if its client has read nothing for [`STUCK_TIME`]. Returns whether that is the case.
     fn evict_if_unread(&mut self) -> bool {
         let is_unread = self
             .blocked_since
@@ -132,6 +135,7 @@ impl Backlog {
             let Some(Poll::Ready(response)) = polled else {
                 break;
             };
+            // A closed channel ends the stream with the status OK.
             let response = response.unwrap_or_else(|| Err(Status::ok("")));
             match response.and_then(|response| response.begin(&mut piece)) {
                 Ok(events) => self.events = events,
@@ -157,6 +161,7 @@ impl Body for BacklogBody {
         let piece = backlog.next_piece(cx);
         backlog.blocked_since = (!piece.is_empty()).then(Instant::now);
         if !piece.is_empty() {
+            // The piece counts against the group's budget until HTTP/2 has sent it.
             let piece = self.budget.count(self.group, piece.freeze());
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }

@@ -6,6 +6,9 @@
 //! The dispatcher's position is the last revision that it has matched.
 //!
 //! Invariant: a watcher in [`State::current`] has no matching change from its own revision up to the position.
+//!
+//! A session serves one client's watch stream. A wait is a watcher's registration for its next match. When a wait ends, it is put
+//! into its session's inbox.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -31,6 +34,7 @@ pub(super) struct Dispatchers {
     backlogs: Arc<Backlogs>,
 }
 
+/// The handle of one group's dispatcher task. Dropping it ends the task.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     /// The backlogs of all groups, which share the memory for responses.
@@ -39,11 +43,13 @@ pub(super) struct Dispatcher {
     task: AbortHandle,
 }
 
+/// The state that the dispatcher's task shares with the sessions.
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
     /// The last revision that was matched. It changes under the lock of `state`, and is sent again for each change of the group.
     position: watch::Sender<i64>,
+    /// Notified when a wait is added to `State::unsynced`.
     has_unsynced: Notify,
     /// Set when the group has left this node.
     closed: SetOnce<()>,
@@ -51,18 +57,22 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The waits for changes after the position.
     current: Index,
+    /// The waits that start at a past revision.
     unsynced: Unsynced,
+    /// The serial number of the newest wait.
     serial: u64,
 }
 
-/// The keys changed by a run of whole revisions, in the order of their changes. `next` is the revision after the run.
+/// The keys changed by consecutive whole revisions, in the order of their changes. `next` is the first revision after those.
 struct Keys {
     changed: Vec<(i64, Bytes)>,
     next: i64,
 }
 
 impl Dispatchers {
+    /// Returns a group's dispatcher, and starts one if none is running.
     pub fn of<B: Backend>(&self, gate: &Gate<B>, group: GroupId) -> Arc<Dispatcher> {
         let mut all = self.by_group.lock();
         let known = all.get(&group).and_then(Weak::upgrade);
@@ -73,6 +83,7 @@ impl Dispatchers {
             all.retain(|_, dispatcher| dispatcher.strong_count() > 0);
         }
         let shared = Arc::<Shared>::default();
+        // Notifies of each new revision of the group.
         let revisions = gate.backend().machine().news(group);
         let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, revisions));
         let new = Arc::new(Dispatcher {
@@ -144,6 +155,7 @@ impl Dispatcher {
 }
 
 impl State {
+    /// Creates a wait with the next serial number.
     fn new_wait(&mut self, watch_id: i64, next: i64, is_new: bool) -> Wait {
         self.serial += 1;
         Wait {
@@ -269,6 +281,7 @@ impl<B: Backend> Reader<'_, B> {
     async fn read(&mut self, from: i64, is_new: bool) -> Option<Keys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
+        // `rest_now` also returns changes that were compacted, as long as they are still in memory.
         let in_memory = if is_new {
             machine.changes_now(group, from)
         } else {
@@ -286,6 +299,7 @@ impl<B: Backend> Reader<'_, B> {
         } else {
             let read = gate.ask_on(Lane::Watches, group, move |machine| {
                 let mut changed = Vec::new();
+                // Only the keys are needed, so return false to skip each value.
                 let mut record = |revision, key: &Bytes, _| {
                     changed.push((revision, key.clone()));
                     false

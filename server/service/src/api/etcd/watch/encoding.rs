@@ -59,6 +59,7 @@ impl EncodedResponse {
         let length = length.map_err(|_| {
             Status::resource_exhausted("multiraft: the revision is too large for one message")
         })?;
+        // 64 bytes usually cover the prefix and the other fields.
         out.reserve(64 + self.events.len().min(RESERVED_BYTES));
         out.put_u8(0); // not compressed
         out.put_u32(length);
@@ -69,7 +70,7 @@ impl EncodedResponse {
 
 impl Part {
     /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
-    /// the watcher accepts fragments.
+    /// the watcher accepts fragments. `counted` attaches a memory reservation to each part.
     pub fn all(
         events: &[Event],
         takes_fragments: bool,
@@ -122,10 +123,12 @@ impl Part {
 
 /// Returns the encoded size of a length-delimited field whose value has `value_len` bytes.
 fn field_len(value_len: usize) -> usize {
+    // The field's key takes one byte.
     1 + encoded_len_varint(value_len as u64) + value_len
 }
 
 fn event_len(change: &Change, before: Option<&Change>) -> usize {
+    // The type of a put is the default, and is not encoded. That of a deletion takes two bytes.
     let type_len = if change.is_deletion() { 2 } else { 0 };
     let kvs = [Some(change), before].into_iter().flatten();
     type_len + kvs.map(|kv| field_len(kv.encoded().len())).sum::<usize>()

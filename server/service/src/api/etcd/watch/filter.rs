@@ -21,7 +21,9 @@ pub(super) struct WatchFilter {
     pub range_end: Bytes,
     without_puts: bool,
     without_deletions: bool,
+    /// Whether each event includes the key's previous version.
     pub prev_kv: bool,
+    /// Whether the events of one revision may be split among several responses.
     pub fragments: bool,
 }
 

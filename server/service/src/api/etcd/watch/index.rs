@@ -1,4 +1,6 @@
 //! An index, by key range, of the watchers that wait for a change.
+//!
+//! A session serves one client's watch stream. When a watcher's wait ends, the wait is put into the [`Inbox`] of its session.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +20,7 @@ pub(super) struct Wait {
     pub watch_id: i64,
     /// The watcher has received all its events before this revision.
     pub next: i64,
-    /// Whether no read has found revision `next` in the history yet, so that it may be compacted.
+    /// Whether revision `next` may be compacted, because no read has found it in the history yet.
     pub is_new: bool,
 }
 
@@ -29,6 +31,7 @@ pub(super) struct Inbox {
     pub notify: Notify,
 }
 
+/// The waits for one key range, by serial number, each with its session's inbox.
 type Waits = BTreeMap<u64, (Wait, Arc<Inbox>)>;
 
 /// The waits by key range. A wait leaves the index when it ends, so a batch of changes visits each watcher at most once.
@@ -36,6 +39,7 @@ type Waits = BTreeMap<u64, (Wait, Arc<Inbox>)>;
 pub(super) struct Index(IntervalTree<Edge, Waits>);
 
 impl Inbox {
+    /// Delivers an ended wait, and wakes the session.
     pub fn end(&self, wait: Wait) {
         self.ended.lock().push(wait);
         self.notify.notify_one();
@@ -87,6 +91,7 @@ impl Index {
     }
 }
 
+/// Delivers `waits` to their inboxes. Each watcher continues at `revision`, unless it starts later.
 fn end(waits: Waits, revision: i64) {
     for (wait, inbox) in waits.into_values() {
         let next = wait.next.max(revision);

@@ -7,8 +7,10 @@ use bytes::Bytes;
 /// A point between keys: just before one, just after one, or after all.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Edge {
+    /// Whether the point lies after all keys. This field comes first, so that it dominates the ordering.
     is_end: bool,
     key: Bytes,
+    /// Whether the point lies just after `key`, instead of just before it.
     is_after: bool,
 }
 

@@ -1,4 +1,8 @@
 //! A session serves one watch stream: it handles the client's requests, and sends the events of all its watchers.
+//!
+//! The group's [`Dispatcher`] matches changed keys against the watched ranges. Its position is the last revision that it has
+//! matched. A watcher either waits at the dispatcher, or is active: the session then reads the history for it. The state
+//! machine's methods that end in `_now` read only memory, and return `None` instead of waiting.
 
 mod access;
 mod delivery;
@@ -45,16 +49,21 @@ struct Ended;
 
 /// The state of one watch stream.
 pub(super) struct Session<B> {
+    /// The path to the group's log and state.
     gate: Gate<B>,
     group: GroupId,
+    /// Ties the stream to the name by which its client chose the group. It breaks if the group is renamed or deleted.
     binding: Arc<Binding<B>>,
     from: Credentials,
+    /// The time at which the stream was opened. The client's token is checked against this time.
     opened: SystemTime,
     admitted: Admitted,
+    /// Whether the client has asked for the stream to end when the group has no leader.
     needs_leader: bool,
     responses: mpsc::Sender<Result<EncodedResponse, Status>>,
     dispatcher: Arc<Dispatcher>,
     watchers: Watchers,
+    /// The first candidate for the next automatic watch id.
     next_id: i64,
     /// The group's newest revision, as far as the session knows.
     newest: i64,
@@ -67,7 +76,9 @@ pub(super) struct Session<B> {
     wants_progress: bool,
     /// Whether the response budget refused the last events.
     is_starved: bool,
+    /// Measures how long the group has been without a leader.
     outage: Outage,
+    /// The group's rate limit and watch statistics.
     tenant: Arc<Tenant>,
     pending_cost: PendingCost,
 }
@@ -106,8 +117,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Serves the stream until the client disconnects, or must resume at another member. A hanging read does not
-    /// delay the latter.
+    /// Serves the stream until the client disconnects, or must resume at another member. The client is sent to another member
+    /// even while a read hangs.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
@@ -120,8 +131,10 @@ impl<B: Backend> Session<B> {
     async fn run_loop(&mut self, mut requests: Streaming<WatchRequest>) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
+        // Fires each second while the group is out of service on this node.
         let alarm = self.gate.alarm(self.group);
         let mut progress_timer =
+            // Four checks per interval, so that a notification is at most a quarter of an interval late.
             tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
@@ -196,6 +209,7 @@ impl<B: Backend> Session<B> {
             )
         });
         let refusal = match self.check_reader(&watcher).await? {
+            // For a negative start revision, the error of `check_watcher` takes precedence.
             Some(refusal) if watcher.next >= 0 => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
         };
@@ -327,7 +341,7 @@ impl<B: Backend> Session<B> {
         self.send(self.response(NO_WATCHER, self.position)).await
     }
 
-    /// Sends the changes from revision `from` on to the due watchers. Returns whether the session should continue at once.
+    /// Sends the changes from revision `from` on to the active watchers. Returns whether the session should continue at once.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
         let is_new = self
@@ -335,6 +349,7 @@ impl<B: Backend> Session<B> {
             .due(from, from)
             .any(|(_, watcher)| watcher.is_new);
         let machine = self.gate.backend().machine();
+        // `rest_now` also returns changes that were compacted, as long as they are still in memory.
         let now = if is_new {
             machine.changes_now(group, from)
         } else {
@@ -377,7 +392,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Reads the changes in the ranges of the due watchers. Returns `None` if the response budget cannot hold them.
+    /// Reads the changes in the ranges of the active watchers. Returns `None` if the response budget cannot hold them.
     async fn read_store(
         &mut self,
         from: i64,
@@ -443,6 +458,7 @@ impl<B: Backend> Session<B> {
     async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
+        // `check_news` fails if the replica receives no writes. `run` handles that case, through `Gate::evicted`.
         let seen = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),

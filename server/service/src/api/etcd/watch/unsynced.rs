@@ -1,6 +1,9 @@
 //! Unsynced watchers: those that start at a past revision.
 //!
 //! They share one scan of the history, which finds the first match of each watcher whose start revision it passes.
+//!
+//! A [`Wait`] is a watcher's registration for its next match. When it ends, it is put into the [`Inbox`] of the session that
+//! serves the watcher's stream.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use super::ranges::KeyRange;
 pub(super) struct Unsynced {
     /// The waits, keyed by the revision that each has reached and by its serial number.
     waits: BTreeMap<(i64, u64), (KeyRange, Wait, Arc<Inbox>)>,
+    /// The revision of each wait in `waits`, by serial number.
     revisions: HashMap<u64, i64>,
 }
 
@@ -52,7 +56,8 @@ impl Unsynced {
         self.waits.remove(&key)
     }
 
-    /// Ends the waits at revision `from`, from which the history cannot be read. Each session then runs into the cause itself.
+    /// Ends the waits at revision `from`, from which the history cannot be read. Each session then gets the error from its own
+    /// read.
     pub fn wake_at(&mut self, from: i64) {
         while let Some((_, wait, inbox)) = self.pop(from, from) {
             inbox.end(wait);
@@ -65,6 +70,7 @@ impl Unsynced {
     pub fn scan(&mut self, from: i64, changed: &[(i64, Bytes)], next: i64, present: i64) -> usize {
         let (mut passing, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
+        // The final item has no key. It adds the waits that start after the last change.
         for (revision, key) in keys.chain([(next - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
                 passing.insert(

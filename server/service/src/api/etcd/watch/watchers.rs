@@ -1,7 +1,8 @@
 //! The watchers of one stream, and their positions in the history.
 //!
-//! A watcher is either due, which means that its session reads the history for it, or it waits at the group's dispatcher. An
-//! operation on one watcher never visits the others.
+//! A watcher is either active, which means that its session reads the history for it, or it waits at the group's dispatcher. The
+//! dispatcher matches changed keys, and its position is the last revision that it has matched. An operation on one watcher never
+//! visits the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use crate::admission::budget::Reservation;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
+    /// The session reads the history for the watcher.
     Due,
     /// The watcher has received all events up to the dispatcher's position. Holds the serial number of its wait.
     Waiting(u64),
@@ -27,11 +29,13 @@ enum State {
     Ended,
 }
 
+/// One watch that a client has created.
 pub(super) struct Watcher {
     pub filter: Arc<WatchFilter>,
     /// The watcher has received all events before this revision.
     pub next: i64,
     state: State,
+    /// Whether the client has requested periodic progress notifications.
     pub wants_progress: bool,
     pub last_response: Instant,
     /// Whether the watcher is still at the past revision that its client requested. It is cancelled if that
@@ -77,9 +81,10 @@ impl Watcher {
 /// The watchers of one stream, by watch id.
 pub(super) struct Watchers {
     dispatcher: Arc<Dispatcher>,
+    /// Receives the waits that the dispatcher has ended.
     inbox: Arc<Inbox>,
     all: BTreeMap<i64, Watcher>,
-    /// The revision and the id of each watcher that is due.
+    /// The revision and the id of each active watcher.
     due: BTreeSet<(i64, i64)>,
 }
 
@@ -109,7 +114,7 @@ impl Watchers {
         self.all.iter().map(|(id, watcher)| (*id, watcher))
     }
 
-    /// Returns the due watchers whose revision is in `first..=last`, ordered by revision.
+    /// Returns the active watchers whose revision is in `first..=last`, ordered by revision.
     pub fn due(&self, first: i64, last: i64) -> impl DoubleEndedIterator<Item = (i64, &Watcher)> {
         let range = (first <= last).then(|| self.due.range((first, i64::MIN)..=(last, i64::MAX)));
         range
@@ -150,11 +155,12 @@ impl Watchers {
             State::Waiting(serial) | State::Searching(serial) => {
                 self.dispatcher.cancel_wait(&watcher.filter.range(), serial);
             }
+            // The watcher was ended before.
             State::Ended => {}
         }
     }
 
-    /// Records that a due watcher has received all events before revision `next`.
+    /// Records that an active watcher has received all events before revision `next`.
     pub fn advance(&mut self, id: i64, next: i64) {
         if let Some(watcher) = self.all.get_mut(&id)
             && self.due.remove(&(watcher.next, id))
@@ -169,7 +175,7 @@ impl Watchers {
         self.inbox.notify.notified().await;
     }
 
-    /// Marks the watchers whose waits have ended as due, and returns the number of those waits.
+    /// Marks the watchers whose waits have ended as active, and returns the number of those waits.
     ///
     /// The caller must read the dispatcher's position first.
     pub fn collect_woken(&mut self) -> usize {
@@ -186,7 +192,7 @@ impl Watchers {
         ended.len()
     }
 
-    /// Starts a wait at the dispatcher for each due watcher whose revision the dispatcher has not passed.
+    /// Starts a wait at the dispatcher for each active watcher whose revision the dispatcher has not passed.
     pub fn park(&mut self) {
         while let Some(&(next, id)) = self.due.last()
             && let Some(watcher) = self.all.get_mut(&id)

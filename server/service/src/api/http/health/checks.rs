@@ -15,12 +15,17 @@ use crate::groups::gate::Gate;
 enum Check {
     /// The node needs no restart. The check passes without a group, and while the group awaits its state.
     Alive,
+    /// The group has no CORRUPT alarm.
     Intact,
+    /// The local replica can serve a serializable read.
     Local,
+    /// A linearizable read succeeds.
     Quorum,
+    /// This member is a voter.
     Voter,
 }
 
+/// Each check, with its page and its name: `/readyz/non_learner` runs one check, and `/readyz` runs all of that page.
 const CHECKS: [(&str, &str, Check); 5] = [
     ("livez", "serializable_read", Check::Alive),
     ("readyz", "linearizable_read", Check::Quorum),
@@ -40,6 +45,7 @@ impl Check {
             }
         };
         match self {
+            // `Fenced` means that the node's log or store has failed.
             Self::Alive => match backend.check_local(group) {
                 Err(error @ BackendError::Fenced) => Err(error.into()),
                 Ok(_) | Err(_) => Ok(()),

@@ -1,6 +1,9 @@
 //! The metrics of a node that is enrolled in the cluster's directory, and those of the directory's leader.
 //!
 //! The number of series does not depend on the cluster's size.
+//!
+//! The directory is the Raft group that holds the cluster's metadata. Its leader moves replicas between nodes. A survey is that
+//! leader's report of the cluster's status. A node's [`Wish`] is the state that the operator has requested for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +25,7 @@ use crate::operations::Operations;
 /// The source of the cluster's metrics.
 pub(crate) struct ClusterMetrics {
     operations: Arc<Operations>,
+    /// The progress of the replica moves, as earlier scrapes have seen it.
     progress: Mutex<Progress>,
 }
 
@@ -37,6 +41,7 @@ impl ClusterMetrics {
     pub(super) fn registry(&self) -> Registry {
         let node = &self.operations.node;
         let mut registry = Registry::with_prefix("multiraft");
+        // The shipper uploads the continuous backup.
         backup::register(
             self.operations.shipper.as_deref(),
             registry.sub_registry_with_prefix("backup"),
@@ -65,6 +70,7 @@ impl ClusterMetrics {
     }
 }
 
+/// Registers the series that only the directory's leader has.
 fn of_leader(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
     let is_paused = survey.cluster.is_some_and(|cluster| cluster.is_paused);
     for (name, help, value) in [
@@ -101,6 +107,7 @@ fn of_leader(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) 
     );
 }
 
+/// A family of gauges with `LABELS` labels.
 type Counts<const LABELS: usize> = Family<[(&'static str, String); LABELS], Gauge>;
 
 /// Returns all values of a protobuf enum whose numbers are consecutive from 0.
@@ -108,6 +115,7 @@ fn variants<E: TryFrom<i32>>() -> impl Iterator<Item = E> {
     (0..).map_while(|number| E::try_from(number).ok())
 }
 
+/// Counts the nodes by health and requested state. Each combination gets a series, even if its count is zero.
 fn nodes(survey: &SurveyResponse) -> Counts<2> {
     let counts = Counts::default();
     let add = |health: Health, wish: Wish, count| {
@@ -157,6 +165,7 @@ fn blocked(survey: &SurveyResponse) -> Counts<1> {
 struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
 
 impl Progress {
+    /// Records the current moves, and returns the longest time for which one of them has not changed.
     fn longest_stall(&mut self, moves: &[MoveState], now: Instant) -> Duration {
         let seen = moves.iter().map(|state| {
             let stage = (state.r#move, state.percent);

@@ -37,17 +37,19 @@ type PeerLabel = [(&'static str, String); 1];
 /// The round-trip times to peers. Peers are probed only while the metrics are being scraped.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
+    /// The time of each peer's last probe, and its round-trip times.
     peers: Mutex<BTreeMap<NodeId, (Instant, Histogram)>>,
     pruned: Mutex<Option<Instant>>,
 }
 
 impl Probes {
-    /// Returns the histogram of a peer's round-trip times, and starts a probe if one is due.
+    /// Returns the histogram of a peer's round-trip times, and starts a probe if the last one is older than [`PERIOD`].
     fn of(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
         let mut peers = self.peers.lock();
         let known = peers.get(&peer).cloned();
         let is_due = known.as_ref().is_none_or(|(at, _)| at.elapsed() >= PERIOD);
         let times = known.map_or_else(
+            // Buckets from 0.1 ms to about 3 s.
             || Histogram::new(exponential_buckets(0.0001, 2.0, 16)),
             |known| known.1,
         );
@@ -67,6 +69,7 @@ impl Probes {
         times
     }
 
+    /// Removes the data of former peers and of deleted groups, at most once per [`PERIOD`].
     fn prune(&self, node: &NodeParts) {
         let mut pruned = self.pruned.lock();
         if pruned.is_none_or(|at| at.elapsed() >= PERIOD) {
@@ -182,6 +185,7 @@ pub(super) fn registry(
     registry
 }
 
+/// Registers the series of versions, of this member's id, and of the known and connected peers.
 fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupStatus) {
     let hex = |node: NodeId| format!("{:x}", node.get());
     let own = node.about.node;
@@ -221,6 +225,7 @@ fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupS
     );
 }
 
+/// Registers the series of traffic and round-trip times for each peer.
 fn register_peers(
     registry: &mut Registry,
     node: &NodeParts,
@@ -273,6 +278,7 @@ fn register_peers(
     registry.register_collector(Box::new(RoundTrips(peers.iter().map(times).collect())));
 }
 
+/// Encodes the existing histograms of several peers as one metric family.
 #[derive(Debug)]
 struct RoundTrips(Vec<(PeerLabel, Histogram)>);
 

@@ -12,6 +12,7 @@ use super::gauge;
 use crate::groups::NodeParts;
 use crate::telemetry::counts::GroupCounts;
 
+/// Adds a group's series to `registry`. Those of the state machine are omitted if its statistics are unavailable.
 pub(super) async fn register(
     registry: &mut Registry,
     node: &NodeParts,

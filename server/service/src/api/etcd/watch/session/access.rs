@@ -27,6 +27,7 @@ impl<B: Backend> Session<B> {
         watcher: &Watcher,
     ) -> Result<Option<String>, Ended> {
         let (group, opened) = (self.group, self.opened);
+        // Wait until the replica has caught up after its start, so that it knows the access rules.
         if let Err(status) = self.gate.await_current(group).await {
             return self.end(status).await.map(|()| None);
         }
@@ -35,6 +36,7 @@ impl<B: Backend> Session<B> {
             return Ok(None);
         }
         let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
+        // Queries the state machine with the client's credentials.
         let checked = self
             .gate
             .ask_about(group, &self.from, move |machine, from| {
@@ -68,8 +70,8 @@ impl<B: Backend> Session<B> {
         if self.gate.backend().machine().is_open(group) {
             return Ok(true);
         }
-        // `KvMachine::is_open` also returns false while entries wait for the group's key index to load, so ask the
-        // rules directly.
+        // `KvMachine::is_open` also returns false while entries wait for the group's key index to load, so query the access rules
+        // directly.
         let asking = self.gate.ask_on(Lane::Watches, group, move |machine| {
             machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())

@@ -2,6 +2,8 @@
 //!
 //! Watchers with the same filter get the same events, one slice of whole revisions at a time. If the response budget is
 //! exhausted, the session drops everything that it holds, and its watchers continue later from their current revisions.
+//!
+//! A watcher is active while its session reads the history for it. The gate's `answers` are the memory budget for responses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,7 +35,8 @@ struct Slice {
 }
 
 impl Slice {
-    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted.
+    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted. `before`
+    /// returns the previous version of a changed key.
     fn fill<E>(
         &mut self,
         before: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
@@ -57,7 +60,7 @@ impl Slice {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends changes to the watchers that are due at their revisions. Returns false if the response budget did not
+    /// Sends changes to the active watchers, each from its own revision on. Returns false if the response budget did not
     /// suffice for all.
     pub(super) async fn send_changes(
         &mut self,
@@ -65,8 +68,9 @@ impl<B: Backend> Session<B> {
         Changes { mut changes, next }: Changes,
     ) -> Result<bool, Ended> {
         let next = next.min(self.position + 1);
+        // The ids of the watchers, grouped by their filter and their next revision.
         let mut cohorts = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
-        // A new watcher needs a read from its own revision, which may be compacted.
+        // Skip a watcher whose later start revision may be compacted. It needs a read that starts at that revision.
         let due = self.watchers.due(from, next - 1);
         for (id, watcher) in due.filter(|(_, watcher)| watcher.next == from || !watcher.is_new) {
             cohorts
@@ -125,6 +129,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
+    /// Ends the watchers `ids`, and sends the reason to the client.
     async fn cancel(&mut self, ids: &[i64], reason: &str) -> Result<(), Ended> {
         for &id in ids {
             self.watchers.end(id);
@@ -181,6 +186,7 @@ impl<B: Backend> Session<B> {
                     self.tenant.bucket.wait(Lane::Watches).await;
                     bytes_since_wait = 0;
                 }
+                // Each message counts as at least 1 KiB.
                 bytes_since_wait += part.bytes().max(1 << 10);
                 self.tenant
                     .bucket
@@ -198,6 +204,7 @@ impl<B: Backend> Session<B> {
         Ok(Some(rest))
     }
 
+    /// Builds the next slice from `rest`. Returns `None` if the response budget is exhausted.
     async fn slice(
         &self,
         filter: &WatchFilter,
@@ -210,6 +217,7 @@ impl<B: Backend> Session<B> {
             reservation: self.gate.answers().begin(group),
             rest,
         };
+        // Try with the previous values that are in memory. If one is missing, continue on a thread that may read the store.
         let now = slice.fill(|change| {
             if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
@@ -227,6 +235,7 @@ impl<B: Backend> Session<B> {
                     .await?
             }
         };
+        // The slice and its encoding must both fit into the group's share of the budget.
         if slice.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
             return Err(Status::resource_exhausted(
                 "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
