@@ -85,8 +85,8 @@ impl From<BackendError> for Status {
         };
         let mut status = caused_by(Self::new(code, error.to_string()), error);
         if is_elsewhere {
-            let mark = MetadataValue::from_static("1");
-            status.metadata_mut().insert(ELSEWHERE, mark);
+            let flag_value = MetadataValue::from_static("1");
+            status.metadata_mut().insert(ELSEWHERE, flag_value);
         }
         status
     }

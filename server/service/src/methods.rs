@@ -87,7 +87,7 @@ pub(crate) struct Method {
     /// Whether the web console may call the method with JSON.
     is_in_console: bool,
     /// Whether the method changes nothing.
-    is_read: bool,
+    is_read_only: bool,
     /// The method's paths below `/v3/` in etcd's JSON gateway.
     gateway: &'static [&'static str],
 }
@@ -95,7 +95,7 @@ pub(crate) struct Method {
 struct Service {
     name: &'static str,
     /// The kind of a method that this version does not know.
-    unlisted: Kind,
+    default_kind: Kind,
     methods: &'static [Method],
 }
 
@@ -103,117 +103,131 @@ struct Service {
 const SERVICES: &[Service] = &[
     Service {
         name: "etcdserverpb.KV",
-        unlisted: Keys,
+        default_kind: Keys,
         methods: &[
             unary("Range", Keys)
-                .reading()
-                .at(&["kv/range"])
+                .read_only()
+                .gateway_at(&["kv/range"])
                 .in_console(),
             responses("RangeStream", Keys)
-                .reading()
-                .at(&["kv/rangestream"]),
-            unary("Put", Keys).at(&["kv/put"]),
-            unary("DeleteRange", Keys).at(&["kv/deleterange"]),
-            unary("Txn", Keys).at(&["kv/txn"]),
-            unary("Compact", Keys).at(&["kv/compaction"]),
+                .read_only()
+                .gateway_at(&["kv/rangestream"]),
+            unary("Put", Keys).gateway_at(&["kv/put"]),
+            unary("DeleteRange", Keys).gateway_at(&["kv/deleterange"]),
+            unary("Txn", Keys).gateway_at(&["kv/txn"]),
+            unary("Compact", Keys).gateway_at(&["kv/compaction"]),
         ],
     },
     Service {
         name: "etcdserverpb.Watch",
-        unlisted: Watch,
-        methods: &[duplex("Watch", Watch).at(&["watch"])],
+        default_kind: Watch,
+        methods: &[duplex("Watch", Watch).gateway_at(&["watch"])],
     },
     Service {
         name: "etcdserverpb.Lease",
-        unlisted: Lease,
+        default_kind: Lease,
         methods: &[
-            unary("LeaseGrant", Lease).at(&["lease/grant"]),
-            unary("LeaseRevoke", Lease).at(&["lease/revoke", "kv/lease/revoke"]),
-            duplex("LeaseKeepAlive", Lease).at(&["lease/keepalive"]),
+            unary("LeaseGrant", Lease).gateway_at(&["lease/grant"]),
+            unary("LeaseRevoke", Lease).gateway_at(&["lease/revoke", "kv/lease/revoke"]),
+            duplex("LeaseKeepAlive", Lease).gateway_at(&["lease/keepalive"]),
             unary("LeaseTimeToLive", Lease)
-                .reading()
-                .at(&["lease/timetolive", "kv/lease/timetolive"]),
+                .read_only()
+                .gateway_at(&["lease/timetolive", "kv/lease/timetolive"]),
             unary("LeaseLeases", Lease)
-                .reading()
-                .at(&["lease/leases", "kv/lease/leases"]),
+                .read_only()
+                .gateway_at(&["lease/leases", "kv/lease/leases"]),
         ],
     },
     Service {
         name: "v3lockpb.Lock",
-        unlisted: Recipe,
+        default_kind: Recipe,
         methods: &[
-            unary("Lock", Recipe).at(&["lock/lock"]),
-            unary("Unlock", Recipe).at(&["lock/unlock"]),
+            unary("Lock", Recipe).gateway_at(&["lock/lock"]),
+            unary("Unlock", Recipe).gateway_at(&["lock/unlock"]),
         ],
     },
     Service {
         name: "v3electionpb.Election",
-        unlisted: Recipe,
+        default_kind: Recipe,
         methods: &[
-            unary("Campaign", Recipe).at(&["election/campaign"]),
-            unary("Proclaim", Recipe).at(&["election/proclaim"]),
-            unary("Leader", Recipe).reading().at(&["election/leader"]),
+            unary("Campaign", Recipe).gateway_at(&["election/campaign"]),
+            unary("Proclaim", Recipe).gateway_at(&["election/proclaim"]),
+            unary("Leader", Recipe)
+                .read_only()
+                .gateway_at(&["election/leader"]),
             responses("Observe", Recipe)
-                .reading()
-                .at(&["election/observe"]),
-            unary("Resign", Recipe).at(&["election/resign"]),
+                .read_only()
+                .gateway_at(&["election/observe"]),
+            unary("Resign", Recipe).gateway_at(&["election/resign"]),
         ],
     },
     Service {
         name: "etcdserverpb.Auth",
-        unlisted: Auth,
+        default_kind: Auth,
         methods: &[
-            unary("AuthEnable", Auth).at(&["auth/enable"]),
-            unary("AuthDisable", Auth).at(&["auth/disable"]),
-            unary("AuthStatus", Auth).reading().at(&["auth/status"]),
+            unary("AuthEnable", Auth).gateway_at(&["auth/enable"]),
+            unary("AuthDisable", Auth).gateway_at(&["auth/disable"]),
+            unary("AuthStatus", Auth)
+                .read_only()
+                .gateway_at(&["auth/status"]),
             unary("Authenticate", Auth)
-                .at(&["auth/authenticate"])
+                .gateway_at(&["auth/authenticate"])
                 .in_console(),
-            unary("UserAdd", Auth).at(&["auth/user/add"]),
-            unary("UserGet", Auth).reading().at(&["auth/user/get"]),
-            unary("UserList", Auth).reading().at(&["auth/user/list"]),
-            unary("UserDelete", Auth).at(&["auth/user/delete"]),
-            unary("UserChangePassword", Auth).at(&["auth/user/changepw"]),
-            unary("UserGrantRole", Auth).at(&["auth/user/grant"]),
-            unary("UserRevokeRole", Auth).at(&["auth/user/revoke"]),
-            unary("RoleAdd", Auth).at(&["auth/role/add"]),
-            unary("RoleGet", Auth).reading().at(&["auth/role/get"]),
-            unary("RoleList", Auth).reading().at(&["auth/role/list"]),
-            unary("RoleDelete", Auth).at(&["auth/role/delete"]),
-            unary("RoleGrantPermission", Auth).at(&["auth/role/grant"]),
-            unary("RoleRevokePermission", Auth).at(&["auth/role/revoke"]),
+            unary("UserAdd", Auth).gateway_at(&["auth/user/add"]),
+            unary("UserGet", Auth)
+                .read_only()
+                .gateway_at(&["auth/user/get"]),
+            unary("UserList", Auth)
+                .read_only()
+                .gateway_at(&["auth/user/list"]),
+            unary("UserDelete", Auth).gateway_at(&["auth/user/delete"]),
+            unary("UserChangePassword", Auth).gateway_at(&["auth/user/changepw"]),
+            unary("UserGrantRole", Auth).gateway_at(&["auth/user/grant"]),
+            unary("UserRevokeRole", Auth).gateway_at(&["auth/user/revoke"]),
+            unary("RoleAdd", Auth).gateway_at(&["auth/role/add"]),
+            unary("RoleGet", Auth)
+                .read_only()
+                .gateway_at(&["auth/role/get"]),
+            unary("RoleList", Auth)
+                .read_only()
+                .gateway_at(&["auth/role/list"]),
+            unary("RoleDelete", Auth).gateway_at(&["auth/role/delete"]),
+            unary("RoleGrantPermission", Auth).gateway_at(&["auth/role/grant"]),
+            unary("RoleRevokePermission", Auth).gateway_at(&["auth/role/revoke"]),
         ],
     },
     Service {
         name: "etcdserverpb.Cluster",
-        unlisted: Membership,
+        default_kind: Membership,
         methods: &[
             unary("MemberList", Local)
-                .reading()
-                .at(&["cluster/member/list"]),
-            unary("MemberAdd", Membership).at(&["cluster/member/add"]),
-            unary("MemberRemove", Membership).at(&["cluster/member/remove"]),
-            unary("MemberUpdate", Membership).at(&["cluster/member/update"]),
-            unary("MemberPromote", Membership).at(&["cluster/member/promote"]),
+                .read_only()
+                .gateway_at(&["cluster/member/list"]),
+            unary("MemberAdd", Membership).gateway_at(&["cluster/member/add"]),
+            unary("MemberRemove", Membership).gateway_at(&["cluster/member/remove"]),
+            unary("MemberUpdate", Membership).gateway_at(&["cluster/member/update"]),
+            unary("MemberPromote", Membership).gateway_at(&["cluster/member/promote"]),
         ],
     },
     Service {
         name: "etcdserverpb.Maintenance",
-        unlisted: Local,
+        default_kind: Local,
         methods: &[
-            unary("Alarm", Local).at(&["maintenance/alarm"]),
-            unary("Status", Local).reading().at(&["maintenance/status"]),
-            unary("Defragment", Local).at(&["maintenance/defragment"]),
-            unary("Hash", Local).at(&["maintenance/hash"]),
-            unary("HashKV", Local).at(&["maintenance/hashkv"]),
-            unary("Downgrade", Local).at(&["maintenance/downgrade"]),
-            responses("Snapshot", GroupRoot).at(&["maintenance/snapshot"]),
-            unary("MoveLeader", GroupRoot).at(&["maintenance/transfer-leadership"]),
+            unary("Alarm", Local).gateway_at(&["maintenance/alarm"]),
+            unary("Status", Local)
+                .read_only()
+                .gateway_at(&["maintenance/status"]),
+            unary("Defragment", Local).gateway_at(&["maintenance/defragment"]),
+            unary("Hash", Local).gateway_at(&["maintenance/hash"]),
+            unary("HashKV", Local).gateway_at(&["maintenance/hashkv"]),
+            unary("Downgrade", Local).gateway_at(&["maintenance/downgrade"]),
+            responses("Snapshot", GroupRoot).gateway_at(&["maintenance/snapshot"]),
+            unary("MoveLeader", GroupRoot).gateway_at(&["maintenance/transfer-leadership"]),
         ],
     },
     Service {
         name: "atomix.multiraft.v1.Node",
-        unlisted: Node(Operate),
+        default_kind: Node(Operate),
         methods: &[
             unary("Bootstrap", Node(Operate)),
             unary("Join", Node(Operate)),
@@ -223,7 +237,7 @@ const SERVICES: &[Service] = &[
     },
     Service {
         name: "multiraft.admin.v1.Admin",
-        unlisted: Admin(Operate),
+        default_kind: Admin(Operate),
         methods: &[
             unary("Status", Admin(Read)),
             unary("TransferLeadership", Admin(Write)),
@@ -245,7 +259,7 @@ const SERVICES: &[Service] = &[
     },
     Service {
         name: "multiraft.cluster.v1.Directory",
-        unlisted: Admin(Operate),
+        default_kind: Admin(Operate),
         methods: &[
             unary("Survey", Admin(Read)).in_console(),
             unary("ListGroups", Admin(Read)).in_console(),
@@ -266,7 +280,7 @@ const SERVICES: &[Service] = &[
     // This service is served only on tunnels, the connections between nodes.
     Service {
         name: PEER_SERVICE,
-        unlisted: Admin(Operate),
+        default_kind: Admin(Operate),
         methods: &[
             unary("Report", Admin(Operate)),
             unary("Submit", Admin(Operate)),
@@ -276,7 +290,7 @@ const SERVICES: &[Service] = &[
     },
     Service {
         name: "multiraft.console.v1.Console",
-        unlisted: Admin(Operate),
+        default_kind: Admin(Operate),
         methods: &[
             unary("Overview", Admin(Read)).in_console(),
             unary("Group", Admin(Read)).in_console(),
@@ -285,17 +299,17 @@ const SERVICES: &[Service] = &[
     },
     Service {
         name: "grpc.health.v1.Health",
-        unlisted: Local,
+        default_kind: Local,
         methods: &[unary("Check", Local), responses("Watch", Local)],
     },
     Service {
         name: "grpc.reflection.v1.ServerReflection",
-        unlisted: Reflection,
+        default_kind: Reflection,
         methods: &[duplex("ServerReflectionInfo", Reflection)],
     },
     Service {
         name: "grpc.reflection.v1alpha.ServerReflection",
-        unlisted: Reflection,
+        default_kind: Reflection,
         methods: &[duplex("ServerReflectionInfo", Reflection)],
     },
 ];
@@ -306,7 +320,7 @@ const fn row(name: &'static str, kind: Kind, shape: Shape) -> Method {
         kind,
         shape,
         is_in_console: false,
-        is_read: false,
+        is_read_only: false,
         gateway: &[],
     }
 }
@@ -345,15 +359,15 @@ impl Method {
     }
 
     /// Marks the method as one that changes nothing.
-    const fn reading(self) -> Self {
+    const fn read_only(self) -> Self {
         Self {
-            is_read: true,
+            is_read_only: true,
             ..self
         }
     }
 
     /// Sets the method's paths in the JSON gateway.
-    const fn at(self, gateway: &'static [&'static str]) -> Self {
+    const fn gateway_at(self, gateway: &'static [&'static str]) -> Self {
         Self { gateway, ..self }
     }
 
@@ -362,7 +376,7 @@ impl Method {
         BY_PATH.get(path).copied().unwrap_or_else(|| {
             let service = split(path)
                 .and_then(|(name, _)| SERVICES.iter().find(|service| service.name == name));
-            unary("", service.map_or(Local, |service| service.unlisted))
+            unary("", service.map_or(Local, |service| service.default_kind))
         })
     }
 
@@ -378,7 +392,7 @@ impl Method {
     /// Returns whether the call may be sent to a second member while the first has not responded. A duplex stream qualifies,
     /// because its requests are held back until a member responds.
     pub fn is_repeatable(self) -> bool {
-        self.is_read || self.shape == Shape::Duplex
+        self.is_read_only || self.shape == Shape::Duplex
     }
 
     /// Returns the role on the node that a caller needs.
@@ -467,9 +481,10 @@ pub(crate) fn descriptor(path: &str) -> Option<MethodDescriptor> {
 /// Returns whether a request has the content type and HTTP version of gRPC. A browser never sends such a request for a page of
 /// another origin.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
-    let content = request.headers().get(header::CONTENT_TYPE);
-    let is_named = content.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    is_named && request.version() == Version::HTTP_2
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let has_grpc_type =
+        content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+    has_grpc_type && request.version() == Version::HTTP_2
 }
 
 #[cfg(test)]

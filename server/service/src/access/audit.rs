@@ -27,10 +27,12 @@ pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
 pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
     let names = ClientNames::of(extensions).ok().flatten();
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);
-    let claim = extensions.get().and_then(ClientCertificate::tenant);
-    let tenant = || claim.map(|claim| format!("tenant-{}", claim.tenant));
+    let tenant_claim = extensions.get().and_then(ClientCertificate::tenant);
+    let tenant_name = || tenant_claim.map(|tenant_claim| format!("tenant-{}", tenant_claim.tenant));
     (
-        names.and_then(|names| names.common.clone()).or_else(tenant),
+        names
+            .and_then(|names| names.common.clone())
+            .or_else(tenant_name),
         from,
     )
 }

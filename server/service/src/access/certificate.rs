@@ -35,10 +35,10 @@ impl TenantClaim {
     /// Parses a tenant URI. Returns `None` for an unrelated URI, and an error for a malformed tenant URI, which
     /// must not be ignored.
     fn parse(uri: &str) -> Option<Result<Self, X509Error>> {
-        let (cluster, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
+        let (directory_id, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
         let claim = rest.split_once('/').and_then(|(tenant, generation)| {
             Some(Self {
-                directory_id: cluster.parse().ok()?,
+                directory_id: directory_id.parse().ok()?,
                 tenant: tenant.parse().ok()?,
                 generation: generation.parse().ok()?,
             })
@@ -73,12 +73,12 @@ pub struct ClientCertificate(
     Arc<Result<ClientNames, X509Error>>,
     /// The expiry time, in seconds since 1970.
     Option<i64>,
-    Option<Tenant>,
+    Option<TenantInfo>,
 );
 
 /// The tenant information in a certificate.
 #[derive(Debug, Clone)]
-struct Tenant {
+struct TenantInfo {
     claim: TenantClaim,
     /// The common name, if the tenant's own CA chose it. It is kept out of [`ClientNames`], because those grant
     /// rights on the node.
@@ -89,7 +89,7 @@ impl ClientCertificate {
     /// Parses a DER certificate.
     pub fn read(certificate: &[u8]) -> Self {
         let mut tenant = None;
-        let names = ClientNames::read_with(certificate, &mut tenant);
+        let names = ClientNames::parse_with_tenant(certificate, &mut tenant);
         Self(Arc::new(names), expiry(certificate), tenant)
     }
 
@@ -100,8 +100,8 @@ impl ClientCertificate {
 
     /// Returns the user name for etcd's authorization.
     pub(crate) fn user(&self) -> Option<&String> {
-        let chosen = self.2.as_ref().and_then(|tenant| tenant.user.as_deref());
-        chosen.or(self.names()?.common.as_ref())
+        let tenant_user = self.2.as_ref().and_then(|tenant| tenant.user.as_deref());
+        tenant_user.or(self.names()?.common.as_ref())
     }
 
     /// Returns a placeholder certificate for a client that is identified by a bearer token.
@@ -128,10 +128,12 @@ impl ClientCertificate {
     ///
     /// An unparsable certificate never expires, but its requests are refused.
     pub fn valid_for(&self) -> Duration {
-        let end = self.1.map_or(u64::MAX, |last| last.unsigned_abs() + 1);
+        let expiry_seconds = self
+            .1
+            .map_or(u64::MAX, |last_second| last_second.unsigned_abs() + 1);
         // The time on which the cluster's nodes agree.
         let now = multiraft_kv::clock::agreed();
-        Duration::from_secs(end).saturating_sub(now)
+        Duration::from_secs(expiry_seconds).saturating_sub(now)
     }
 }
 
@@ -153,33 +155,36 @@ impl ClientNames {
     }
 
     /// Parses the names in a DER certificate, and stores its tenant information in `tenant`.
-    fn read_with(certificate: &[u8], tenant: &mut Option<Tenant>) -> Result<Self, X509Error> {
+    fn parse_with_tenant(
+        certificate: &[u8],
+        tenant: &mut Option<TenantInfo>,
+    ) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
         let common = certificate.subject().iter_common_name().last(); // Go, and so etcd, uses the last one
         let common = common.map(AttributeTypeAndValue::as_str).transpose()?;
         if let Some(claim) = issuing_tenant(&certificate).transpose()? {
             let user = common.map(|name| Arc::new(name.to_owned()));
-            *tenant = Some(Tenant { claim, user });
+            *tenant = Some(TenantInfo { claim, user });
             return Ok(Self {
                 is_tenant: true,
                 ..Self::default()
             });
         }
-        let alternatives = certificate.subject_alternative_name()?;
-        let alternatives = alternatives
+        let alternative_names = certificate.subject_alternative_name()?;
+        let alternative_names = alternative_names
             .iter()
             .flat_map(|names| &names.value.general_names);
         let (mut hosts, mut is_tenant) = (Vec::new(), false);
-        for name in alternatives {
+        for name in alternative_names {
             match name {
                 GeneralName::DNSName(name) => hosts.push((*name).to_owned()),
                 GeneralName::URI(TENANT_URI) => is_tenant = true,
                 GeneralName::URI(uri) => {
                     let claim = TenantClaim::parse(uri).transpose()?;
                     // A certificate may name at most one tenant.
-                    if claim
-                        .is_some_and(|claim| tenant.replace(Tenant { claim, user: None }).is_some())
-                    {
+                    if claim.is_some_and(|claim| {
+                        tenant.replace(TenantInfo { claim, user: None }).is_some()
+                    }) {
                         return Err(X509Error::InvalidExtensions);
                     }
                 }
@@ -234,16 +239,17 @@ mod tests {
     #[test]
     fn names_that_cannot_be_read_are_no_absence_of_names() {
         let plain = certificate("tenant".into(), "orders.localhost");
-        let names = ClientNames::read_with(&plain, &mut None).unwrap();
+        let names = ClientNames::parse_with_tenant(&plain, &mut None).unwrap();
         assert_eq!(names.common.as_deref(), Some("tenant"));
         assert_eq!(names.hosts, ["orders.localhost"]);
 
         let wide = DnValue::BmpString("tenant".try_into().unwrap());
-        ClientNames::read_with(&certificate(wide, "orders.localhost"), &mut None).unwrap_err();
+        ClientNames::parse_with_tenant(&certificate(wide, "orders.localhost"), &mut None)
+            .unwrap_err();
         let mut damaged = plain;
         let host = b"orders.localhost";
         let at = damaged.windows(host.len()).position(|part| part == host);
         damaged[at.unwrap()] = 0xff; // no text
-        ClientNames::read_with(&damaged, &mut None).unwrap_err();
+        ClientNames::parse_with_tenant(&damaged, &mut None).unwrap_err();
     }
 }

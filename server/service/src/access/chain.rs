@@ -14,15 +14,16 @@ pub(crate) fn without_unrelated(chain: &[CertificateDer<'static>]) -> Vec<Certif
     else {
         return chain.to_vec();
     };
-    let mut others: Vec<_> = chain.iter().zip(&parsed).skip(1).collect();
-    let (mut kept, mut issuers) = (vec![chain[0].clone()], vec![parsed[0].issuer().as_raw()]);
-    while let Some(issuer) = issuers.pop() {
+    let mut candidates: Vec<_> = chain.iter().zip(&parsed).skip(1).collect();
+    let (mut kept, mut unresolved_issuers) =
+        (vec![chain[0].clone()], vec![parsed[0].issuer().as_raw()]);
+    while let Some(issuer) = unresolved_issuers.pop() {
         for (der, parsed) in
-            others.extract_if(.., |(_, parsed)| parsed.subject().as_raw() == issuer)
+            candidates.extract_if(.., |(_, parsed)| parsed.subject().as_raw() == issuer)
         {
             if !kept.contains(der) {
                 kept.push(der.clone());
-                issuers.push(parsed.issuer().as_raw());
+                unresolved_issuers.push(parsed.issuer().as_raw());
             }
         }
     }

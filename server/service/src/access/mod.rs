@@ -83,7 +83,7 @@ pub(crate) fn unknown() -> Status {
     )
 }
 
-fn hash(token: &[u8]) -> [u8; 32] {
+fn token_hash(token: &[u8]) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
@@ -102,7 +102,7 @@ fn read_tokens(path: &Path) -> Result<BTreeMap<[u8; 32], ClientCertificate>, Cer
             [] => true,
             [first, ..] if first.starts_with('#') => true,
             [name, token] if token.len() >= MIN_TOKEN_BYTES => tokens
-                .insert(hash(token.as_bytes()), ClientCertificate::named(name))
+                .insert(token_hash(token.as_bytes()), ClientCertificate::named(name))
                 .is_none(),
             _ => false,
         };

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::certificate::ClientCertificate;
-use super::{Access, SharedAccess, hash, unknown};
+use super::{Access, SharedAccess, token_hash, unknown};
 use crate::methods::is_grpc;
 
 /// How long a connection may stay unidentified if every call needs an identity.
@@ -46,14 +46,14 @@ impl Principal {
         let token = request.headers().get(header::AUTHORIZATION);
         let token = token
             .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
-            .map(hash);
-        let named = token.and_then(|token| access.tokens.get(&token));
-        if named.is_some() {
+            .map(token_hash);
+        let identity = token.and_then(|token| access.tokens.get(&token));
+        if identity.is_some() {
             request.headers_mut().remove(header::AUTHORIZATION);
             self.tokens.lock().extend(token);
         }
-        match named.or(self.certificate.as_ref()) {
-            Some(named) => drop(request.extensions_mut().insert(named.clone())),
+        match identity.or(self.certificate.as_ref()) {
+            Some(identity) => drop(request.extensions_mut().insert(identity.clone())),
             None if access.needs_identity && is_grpc(request) => return Err(unknown()),
             // The request stays anonymous. Its handler decides whether that suffices.
             None => {}
@@ -104,13 +104,17 @@ impl Principal {
             .iter()
             .filter_map(ClientCertificate::names)
             .map(|names| [Some(names); 2]);
-        names.chain(certificate_names).any(|[before, now]| {
-            let Some(names) = now.filter(|_| before.is_none() || before == now) else {
-                return true;
-            };
-            let name = names.common.as_deref();
-            new.role(name) < old.role(name)
-                || (old.check_keys(names).is_ok() && new.check_keys(names).is_err())
-        })
+        names
+            .chain(certificate_names)
+            .any(|[old_names, new_names]| {
+                let Some(names) =
+                    new_names.filter(|_| old_names.is_none() || old_names == new_names)
+                else {
+                    return true;
+                };
+                let name = names.common.as_deref();
+                new.role(name) < old.role(name)
+                    || (old.check_keys(names).is_ok() && new.check_keys(names).is_err())
+            })
     }
 }

@@ -82,7 +82,7 @@ pub(crate) trait TenantKeys: Debug + Send + Sync {
 pub(super) struct TenantVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     /// The names that a client's certificate may have.
-    names: HostCheck,
+    allowed_names: HostCheck,
     keys: Option<Arc<dyn TenantKeys>>,
     /// The issuers that the server advertises. Go's TLS library withholds a certificate whose issuer is not listed.
     subjects: Vec<DistinguishedName>,
@@ -90,12 +90,12 @@ pub(super) struct TenantVerifier {
 
 impl TenantVerifier {
     /// Wraps `inner`. Returns it unchanged if there are no tenant keys and all names are allowed.
-    pub fn around(
+    pub fn wrap(
         inner: Arc<dyn ClientCertVerifier>,
-        names: HostCheck,
+        allowed_names: HostCheck,
         keys: Option<Arc<dyn TenantKeys>>,
     ) -> Arc<dyn ClientCertVerifier> {
-        if keys.is_none() && !names.filters() {
+        if keys.is_none() && !allowed_names.filters() {
             return inner;
         }
         let subjects = [
@@ -105,7 +105,7 @@ impl TenantVerifier {
         .concat();
         Arc::new(Self {
             inner,
-            names,
+            allowed_names,
             keys,
             subjects,
         })
@@ -119,7 +119,7 @@ impl ClientCertVerifier for TenantVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, TlsError> {
-        if !self.names.allows(leaf) {
+        if !self.allowed_names.allows(leaf) {
             return Err(CertificateError::NotValidForName.into());
         }
         let parsed = X509Certificate::from_der(leaf).ok();

@@ -20,10 +20,10 @@ use crate::config::TlsPolicy;
 
 /// The API's server certificate and client verifier, kept up to date with their files.
 #[derive(Clone)]
-pub struct Certificates(Arc<Renewed<InUse>>);
+pub struct Certificates(Arc<Renewed<ActiveConfig>>);
 
 /// The server's TLS configuration, and its verifier for client certificates if it has a client CA.
-type InUse = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
+type ActiveConfig = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
 
 /// How to treat a client without a certificate when a client CA is configured.
 #[derive(Debug, Clone, Copy)]
@@ -48,10 +48,10 @@ impl Certificates {
         files: CertificateFiles,
         uncertified: Uncertified,
         policy: TlsPolicy,
-        tenants: Option<Arc<dyn TenantKeys>>,
+        tenant_keys: Option<Arc<dyn TenantKeys>>,
     ) -> Result<Self, CertificateError> {
-        Renewed::open(files, move |files, found| {
-            server_config(files, found, uncertified, &policy, tenants.clone())
+        Renewed::open(files, move |files, loaded| {
+            server_config(files, loaded, uncertified, &policy, tenant_keys.clone())
         })
         .map(Self)
     }
@@ -86,12 +86,12 @@ impl Certificates {
 
     /// Completes when a client's chain stops being valid, because a certificate was revoked or its CA was removed.
     pub async fn revoked(self, chain: Vec<CertificateDer<'static>>) {
-        let mut renewals = self.0.subscribe();
+        let mut reloads = self.0.subscribe();
         loop {
             if !chain.is_empty() && self.verify(&chain).is_err() {
                 return;
             }
-            renewals.changed().await.expect("the sender is in `self`");
+            reloads.changed().await.expect("the sender is in `self`");
         }
     }
 
@@ -169,20 +169,20 @@ fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
     }
     // Go also accepts the names of the ChaCha20 suites without their hash suffix.
     let name = suite.suite().as_str().unwrap_or_default();
-    let is_named =
+    let matches_suite =
         |allowed: &String| name == allowed || name.strip_suffix("_SHA256") == Some(allowed);
     !policy.refuses_tls12
-        && (policy.cipher_suites.is_empty() || policy.cipher_suites.iter().any(is_named))
+        && (policy.cipher_suites.is_empty() || policy.cipher_suites.iter().any(matches_suite))
 }
 
 /// Builds the TLS configuration from the loaded certificates. `files` serves only to name the faulty file in an error.
 fn server_config(
     files: &CertificateFiles,
-    found: transport::Certificates,
+    loaded: transport::Certificates,
     uncertified: Uncertified,
     policy: &TlsPolicy,
-    tenants: Option<Arc<dyn TenantKeys>>,
-) -> Result<InUse, CertificateError> {
+    tenant_keys: Option<Arc<dyn TenantKeys>>,
+) -> Result<ActiveConfig, CertificateError> {
     let mut provider = CryptoProvider::clone(&transport::provider());
     provider
         .cipher_suites
@@ -191,16 +191,16 @@ fn server_config(
     let builder = builder.with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| files.certificate.unusable(error))?;
     let verifier = match uncertified {
-        Uncertified::Refused => found.verifier,
-        Uncertified::Connected => found.optional_verifier,
+        Uncertified::Refused => loaded.verifier,
+        Uncertified::Connected => loaded.optional_verifier,
     };
     let verifier =
-        verifier.map(|inner| TenantVerifier::around(inner, policy.clients.clone(), tenants));
+        verifier.map(|inner| TenantVerifier::wrap(inner, policy.clients.clone(), tenant_keys));
     let builder = match verifier.clone() {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
-    let config = builder.with_single_cert(found.chain, found.key);
+    let config = builder.with_single_cert(loaded.chain, loaded.key);
     let mut config = config.map_err(|error| match error {
         TlsError::InvalidCertificate(_) => files
             .certificate

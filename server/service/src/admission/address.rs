@@ -44,28 +44,28 @@ const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
 /// The balance may also rise during the wait, which makes further charges unnecessary.
 const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
 /// Bytes per unit, for a message whose decoding is not charged to a group.
-const DECODED_BYTES: usize = 8 << 10;
+const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 /// Bytes of HTTP/2 headers or settings, or of HTTP/1 input, that count as one additional frame.
-const CONTROL_BYTES: usize = 256;
+const CONTROL_BYTES_PER_FRAME: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
-const BODY_BYTES: usize = 16 << 10;
+const BODY_BYTES_PER_FRAME: usize = 16 << 10;
 /// For this many message bytes that were charged to a group, up to one frame of decoding time is refunded to the connection. The
 /// refund is thus at most half of the group's charge.
-const COVERED_BYTES: usize = 128;
+const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of served data for which the balance is credited one frame.
-const DATA_BYTES: usize = 4 << 10;
+const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
 /// Thread time per unit, as in [`Cost::of_time`].
 const UNIT_TIME: Duration = Duration::from_micros(100);
 
 /// Converts a count to an amount of balance. It saturates at `i32::MAX`, so that sums cannot overflow.
-fn signed(count: usize) -> i64 {
+fn to_balance(count: usize) -> i64 {
     i32::try_from(count).unwrap_or(i32::MAX).into()
 }
 
 /// Converts thread time to frames.
-fn frames_of(time: Duration) -> i64 {
+fn time_to_frames(time: Duration) -> i64 {
     let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
-    signed(usize::try_from(frames).unwrap_or(usize::MAX))
+    to_balance(usize::try_from(frames).unwrap_or(usize::MAX))
 }
 
 /// Charges an address for each new connection.
@@ -98,9 +98,9 @@ impl ConnectionRate {
 
     /// Waits for the address's rate limit, and charges one connection. Returns whether the address's connections are throttled.
     pub fn pay(&self, from: IpAddr) -> impl Future<Output = bool> + use<> {
-        let (address, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
+        let (address_limit, cost) = (self.tenants.of_address(from), Cost::of_units(self.units));
         let lane = self.lane;
-        async move { address.pay_for_address(lane, cost).await }
+        async move { address_limit.pay_for_address(lane, cost).await }
     }
 }
 
@@ -127,37 +127,39 @@ impl FrameCredit {
     /// Accounts for a finished call. `bytes` is the size of its largest message.
     pub fn on_call(&self, bytes: usize, outcome: Outcome) {
         self.add(match outcome {
-            Outcome::Paid => UNIT + signed(bytes / DATA_BYTES),
+            Outcome::Paid => UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME),
             Outcome::Failed => -UNIT,
-            Outcome::Served | Outcome::Rejected => -UNIT * (1 + signed(bytes / DECODED_BYTES)),
+            Outcome::Served | Outcome::Rejected => {
+                -UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
+            }
         });
     }
 
     /// Credits a request frame of a served stream. The frame has `bytes` bytes, and completes `messages` messages.
     pub fn on_upload(&self, bytes: usize, messages: usize) {
-        self.add((messages > 0 || bytes >= DATA_BYTES).into());
+        self.add((messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME).into());
     }
 
     /// Charges the thread time that was spent on a request before it reached a group.
     pub fn on_work(&self, time: Duration) {
-        self.add(-frames_of(time));
+        self.add(-time_to_frames(time));
     }
 
     /// Refunds the decoding `time` of a message of `bytes` bytes that was charged to a group.
     pub fn on_paid_work(&self, time: Duration, bytes: usize) {
-        self.add(frames_of(time).min(signed(bytes / COVERED_BYTES)));
+        self.add(time_to_frames(time).min(to_balance(bytes / BYTES_PER_REFUNDED_FRAME)));
     }
 
     /// Refunds the overcharge for a range of HTTP/1 body bytes, which the socket-level count treated as headers.
     pub fn on_http1_body(&self, bytes: Range<usize>) {
-        let frames = |size| signed(bytes.end / size - bytes.start / size);
-        self.add(frames(CONTROL_BYTES) - frames(BODY_BYTES));
+        let frames = |size| to_balance(bytes.end / size - bytes.start / size);
+        self.add(frames(CONTROL_BYTES_PER_FRAME) - frames(BODY_BYTES_PER_FRAME));
     }
 
     /// Credits the frames with which a client acknowledges `bytes` bytes of a response.
     pub fn on_response(&self, bytes: usize) {
         // Three frames for any piece of a response, and more for a large one.
-        self.add(3 + signed(bytes / DATA_BYTES));
+        self.add(3 + to_balance(bytes / BYTES_PER_CREDITED_FRAME));
     }
 }
 
@@ -190,26 +192,28 @@ impl Outcome {
 
 /// Counts the frames in a connection's bytes.
 #[derive(Debug)]
-enum Frames {
+enum FrameCounter {
     /// Holds the number of bytes that have not been counted as a frame yet.
     Http1(usize),
     Http2(Scanner),
 }
 
-impl Frames {
+impl FrameCounter {
     fn count(&mut self, mut bytes: &[u8]) -> usize {
         let scanner = match self {
             Self::Http2(scanner) => scanner,
             Self::Http1(remainder) => {
-                let all = *remainder + bytes.len();
-                *remainder = all % CONTROL_BYTES;
-                return (all / CONTROL_BYTES).max((!bytes.is_empty()).into());
+                let uncounted_bytes = *remainder + bytes.len();
+                *remainder = uncounted_bytes % CONTROL_BYTES_PER_FRAME;
+                return (uncounted_bytes / CONTROL_BYTES_PER_FRAME).max((!bytes.is_empty()).into());
             }
         };
         let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
         heads
             // Each frame counts once. A large frame that is not DATA counts more, because its payload must be parsed.
-            .map(|head| 1 + usize::from(head.kind != DATA) * head.payload_bytes / CONTROL_BYTES)
+            .map(|head| {
+                1 + usize::from(head.kind != DATA) * head.payload_bytes / CONTROL_BYTES_PER_FRAME
+            })
             .sum()
     }
 }
@@ -217,7 +221,7 @@ impl Frames {
 /// Delays the reads of a connection while its balance is negative.
 pub(crate) struct FrameLimiter {
     balance: Arc<FrameCredit>,
-    frames: Frames,
+    frames: FrameCounter,
     from: IpAddr,
     /// The owner of each address's rate limit.
     tenants: Arc<Tenants>,
@@ -235,8 +239,8 @@ impl FrameLimiter {
         from: IpAddr,
         tenants: Arc<Tenants>,
     ) -> Self {
-        let frames = preface.map_or(Frames::Http1(0), |bytes| {
-            Frames::Http2(Scanner::after(bytes))
+        let frames = preface.map_or(FrameCounter::Http1(0), |bytes| {
+            FrameCounter::Http2(Scanner::after(bytes))
         });
         Self {
             balance,
@@ -251,7 +255,7 @@ impl FrameLimiter {
     /// Charges the frames in bytes that were just read.
     pub fn count(&mut self, bytes: &[u8]) {
         self.balance.0.fetch_min(MAX_BALANCE, Relaxed);
-        self.balance.add(-signed(self.frames.count(bytes)));
+        self.balance.add(-to_balance(self.frames.count(bytes)));
     }
 
     /// Ready when the connection may be read.
@@ -265,28 +269,28 @@ impl FrameLimiter {
             let Some(frames) = self.deficit() else {
                 return Poll::Ready(());
             };
-            let address = self.tenants.of_address(self.from);
-            let is_limited = address.is_limited();
+            let address_limit = self.tenants.of_address(self.from);
+            let is_limited = address_limit.is_limited();
             let frames = if is_limited {
                 frames.min(MAX_CHARGE_FRAMES)
             } else {
                 frames
             };
             let units = frames.div_ceil(UNIT_FRAMES);
-            let (cost, covered) = (Cost::of_units(units), i64::from(units) * UNIT);
+            let (cost, credited_frames) = (Cost::of_units(units), i64::from(units) * UNIT);
             if is_limited {
                 // Wait in a separate task. A connection that cannot write is not polled, and would block its
                 // address's wait queue.
                 self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
                         frames * REFILL_INTERVAL,
-                        address.pay_for_address(AddressLane::Traffic, cost),
+                        address_limit.pay_for_address(AddressLane::Traffic, cost),
                     );
-                    paid.await.map_or(0, |_| covered)
+                    paid.await.map_or(0, |_| credited_frames)
                 }));
             } else {
-                address.charge_address(AddressLane::Traffic, cost);
-                self.balance.add(covered);
+                address_limit.charge_address(AddressLane::Traffic, cost);
+                self.balance.add(credited_frames);
             }
         }
     }
@@ -296,12 +300,14 @@ impl FrameLimiter {
         if self.balance.0.load(Relaxed) >= 0 {
             return None;
         }
-        let periods = self.refilled_at.elapsed().as_micros() / REFILL_INTERVAL.as_micros();
-        let periods = u32::try_from(periods).unwrap_or(u32::MAX);
-        self.refilled_at += periods * REFILL_INTERVAL;
-        self.balance.add(INITIAL_BALANCE.min(periods.into()));
-        let missing = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
-        u32::try_from(missing).ok().filter(|frames| *frames > 0)
+        let intervals = self.refilled_at.elapsed().as_micros() / REFILL_INTERVAL.as_micros();
+        let intervals = u32::try_from(intervals).unwrap_or(u32::MAX);
+        self.refilled_at += intervals * REFILL_INTERVAL;
+        self.balance.add(INITIAL_BALANCE.min(intervals.into()));
+        let deficit_frames = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
+        u32::try_from(deficit_frames)
+            .ok()
+            .filter(|frames| *frames > 0)
     }
 }
 
@@ -373,7 +379,7 @@ mod tests {
         let address = tenants.of_address(FROM);
         address.set_quota(1);
         address.charge_address(AddressLane::Traffic, Cost::of_units(2));
-        let _neighbours_turn = address.wait_in(AddressLane::Traffic as usize).await;
+        let _neighbours_turn = address.wait_by_index(AddressLane::Traffic as usize).await;
         let mut meter = meter(&tenants);
         meter.count(&PING.repeat(1030));
         let paid = std::future::poll_fn(|cx| meter.poll_paid(cx));
@@ -434,11 +440,11 @@ mod tests {
                 for at in (0..VALUE_BYTES * 4 / 3).step_by(packet.len()) {
                     meter.count(&packet);
                     call.balance().on_http1_body(at..at + packet.len());
-                    assert!(call.may_hold(at));
+                    assert!(call.try_reserve_if_large(at));
                 }
                 call.on_decoding(Duration::from_millis(4), decoded);
                 lowest = lowest.min(meter.balance.0.load(Relaxed));
-                call.settle(outcome);
+                call.set_outcome(outcome);
             }
             assert_eq!(lowest == 0, is_free, "{outcome:?}, {decoded}: {lowest}");
         }

@@ -21,11 +21,11 @@ pub struct Budget<K> {
     /// The amount that each holder may reserve even if the budget is exhausted.
     floor: usize,
     /// The current reservations.
-    taken: Mutex<Taken<K>>,
+    reserved: Mutex<Reserved<K>>,
 }
 
 #[derive(Debug)]
-struct Taken<K> {
+struct Reserved<K> {
     total: usize,
     by_holder: HashMap<K, usize>,
 }
@@ -46,14 +46,14 @@ impl<K: Copy + Eq + Hash> Budget<K> {
 
     /// Creates a budget in which each holder may always reserve `floor`. Use it only for holder keys that clients cannot invent.
     pub fn with_floor(limit: usize, floor: usize) -> Arc<Self> {
-        let taken = Mutex::new(Taken {
+        let reserved = Mutex::new(Reserved {
             total: 0,
             by_holder: HashMap::new(),
         });
         Arc::new(Self {
             limit: limit.into(),
             floor,
-            taken,
+            reserved,
         })
     }
 
@@ -81,27 +81,30 @@ impl<K: Copy + Eq + Hash> Budget<K> {
 
     /// Returns whether [`Self::take`] would succeed now.
     pub fn can_take(&self, holder: K, amount: usize) -> bool {
-        let taken = self.taken.lock();
+        let reserved = self.reserved.lock();
         self.fits(
-            taken.by_holder.get(&holder).unwrap_or(&0) + amount,
-            taken.total + amount,
+            reserved.by_holder.get(&holder).unwrap_or(&0) + amount,
+            reserved.total + amount,
         )
     }
 
     /// Returns the amount that a holder has reserved.
-    pub(super) fn held(&self, holder: K) -> usize {
-        *self.taken.lock().by_holder.get(&holder).unwrap_or(&0)
+    pub(super) fn reserved_by(&self, holder: K) -> usize {
+        *self.reserved.lock().by_holder.get(&holder).unwrap_or(&0)
     }
 
-    /// Returns whether one holder may have `own` reserved while all holders together have `total`.
-    fn fits(&self, own: usize, total: usize) -> bool {
-        if own <= self.floor || total <= self.max_per_holder() {
+    /// Returns whether one holder may have `holder_amount` reserved while all holders together have `total`.
+    fn fits(&self, holder_amount: usize, total: usize) -> bool {
+        if holder_amount <= self.floor || total <= self.max_per_holder() {
             return true;
         }
         // The holder's allowance is `free² / limit`, and at least 1. `free` is the part of the last quarter that other holders
         // have not reserved.
-        let [own, total, limit] = [own, total, self.limit()].map(|amount| amount as u128);
-        total <= limit && own <= ((limit - total + own).min(limit / 4).pow(2) / limit).max(1)
+        let [holder_amount, total, limit] =
+            [holder_amount, total, self.limit()].map(|amount| amount as u128);
+        total <= limit
+            && holder_amount
+                <= ((limit - total + holder_amount).min(limit / 4).pow(2) / limit).max(1)
     }
 
     /// Reserves `amount` even beyond the limit, for a resource that is already in use.
@@ -127,9 +130,11 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         self.add_if(amount.saturating_sub(self.amount), Budget::fits)
     }
 
-    /// Like [`Self::grow_to`], but succeeds only if the holder could still reserve `left` more afterwards.
-    pub(super) fn grow_leaving(&mut self, amount: usize, left: usize) -> bool {
-        let fits = |budget: &Budget<K>, own, total| budget.fits(own + left, total + left);
+    /// Like [`Self::grow_to`], but succeeds only if the holder could still reserve `headroom` more afterwards.
+    pub(super) fn grow_leaving(&mut self, amount: usize, headroom: usize) -> bool {
+        let fits = |budget: &Budget<K>, holder_amount, total| {
+            budget.fits(holder_amount + headroom, total + headroom)
+        };
         self.add_if(amount.saturating_sub(self.amount), fits)
     }
 
@@ -144,27 +149,31 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
             return;
         }
         self.amount = amount;
-        let mut taken = self.budget.taken.lock();
-        taken.total -= surplus;
-        let left = taken.by_holder.remove(&self.holder).unwrap_or(0) - surplus;
-        if left > 0 {
-            taken.by_holder.insert(self.holder, left);
+        let mut reserved = self.budget.reserved.lock();
+        reserved.total -= surplus;
+        let remaining = reserved.by_holder.remove(&self.holder).unwrap_or(0) - surplus;
+        if remaining > 0 {
+            reserved.by_holder.insert(self.holder, remaining);
         }
     }
 
-    /// Adds `more` to the reservation if `fits` accepts the holder's new amount and the new total.
-    fn add_if(&mut self, more: usize, fits: impl Fn(&Budget<K>, usize, usize) -> bool) -> bool {
-        if more == 0 {
+    /// Adds `additional` to the reservation if `fits` accepts the holder's new amount and the new total.
+    fn add_if(
+        &mut self,
+        additional: usize,
+        fits: impl Fn(&Budget<K>, usize, usize) -> bool,
+    ) -> bool {
+        if additional == 0 {
             return true;
         }
-        let mut taken = self.budget.taken.lock();
-        let own = taken.by_holder.get(&self.holder).unwrap_or(&0) + more;
-        if !fits(&self.budget, own, taken.total + more) {
+        let mut reserved = self.budget.reserved.lock();
+        let holder_amount = reserved.by_holder.get(&self.holder).unwrap_or(&0) + additional;
+        if !fits(&self.budget, holder_amount, reserved.total + additional) {
             return false;
         }
-        taken.total += more;
-        taken.by_holder.insert(self.holder, own);
-        self.amount += more;
+        reserved.total += additional;
+        reserved.by_holder.insert(self.holder, holder_amount);
+        self.amount += additional;
         true
     }
 }
@@ -199,7 +208,7 @@ mod tests {
         let held = [0, 1, 2, 3, 4, 5].map(all_of);
         assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
         drop(held);
-        assert!(budget.taken.lock().by_holder.is_empty());
+        assert!(budget.reserved.lock().by_holder.is_empty());
         assert_eq!(all_of(5).len(), 48);
     }
 

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub struct ConcurrencyLimit<K = GroupId> {
     limit: usize,
     /// The semaphores in use. An idle group leaves only a dead entry, which is removed when the map would otherwise grow.
-    groups: Mutex<HashMap<K, Weak<Semaphore>>>,
+    semaphores: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
 impl<K: Eq + Hash> ConcurrencyLimit<K> {
@@ -23,7 +23,7 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
     pub fn new(limit: usize) -> Self {
         Self {
             limit,
-            groups: Mutex::default(),
+            semaphores: Mutex::default(),
         }
     }
 
@@ -39,15 +39,15 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
     }
 
     fn semaphore(&self, group: K) -> Arc<Semaphore> {
-        let mut groups = self.groups.lock();
-        if let Some(semaphore) = groups.get(&group).and_then(Weak::upgrade) {
+        let mut semaphores = self.semaphores.lock();
+        if let Some(semaphore) = semaphores.get(&group).and_then(Weak::upgrade) {
             return semaphore;
         }
-        if groups.len() == groups.capacity() {
-            groups.retain(|_, semaphore| semaphore.strong_count() > 0);
+        if semaphores.len() == semaphores.capacity() {
+            semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         }
         let semaphore = Arc::new(Semaphore::new(self.limit));
-        groups.insert(group, Arc::downgrade(&semaphore));
+        semaphores.insert(group, Arc::downgrade(&semaphore));
         semaphore
     }
 }
@@ -72,7 +72,7 @@ mod tests {
         for group in 2..1000 {
             drop(semaphore.take(GroupId(group)).await);
         }
-        assert!(semaphore.groups.lock().len() < 100, "they have ended");
+        assert!(semaphore.semaphores.lock().len() < 100, "they have ended");
         drop(first);
         assert!(matches!(third.poll(&mut context), Poll::Ready(_)));
     }

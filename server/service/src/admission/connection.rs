@@ -44,7 +44,7 @@ pub(crate) struct ConnectionBudgets {
     /// Slots for long-lived streams, which stay open for hours. In the budget for calls, idle watches could crowd out writes.
     streams: Arc<Budget<IpAddr>>,
     /// The bytes of requests that are being received.
-    uploads: Arc<Budget<IpAddr>>,
+    request_memory: Arc<Budget<IpAddr>>,
     /// The size of the largest message that a service accepts.
     message_bytes: usize,
 }
@@ -56,7 +56,7 @@ pub(crate) struct ConnectionUsage {
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
     /// This connection's own limit for request bytes.
-    uploads: Arc<Budget<()>>,
+    request_memory: Arc<Budget<()>>,
     /// This connection's own limit for long-lived streams.
     streams: Arc<Budget<()>>,
     /// The token of the current period. A response that starts to wait for the client holds a clone, so a token that is still
@@ -110,13 +110,13 @@ impl ConnectionBudgets {
         Arc::new(Self {
             calls: Budget::new(calls),
             streams: Budget::new(streams),
-            uploads: Budget::new(request_bytes),
+            request_memory: Budget::new(request_bytes),
             message_bytes,
         })
     }
 
     pub(super) fn resize(&self, request_bytes: usize) {
-        self.uploads.resize(request_bytes);
+        self.request_memory.resize(request_bytes);
     }
 
     /// Starts tracking a new connection. It may use three quarters of the request memory that its address may use.
@@ -125,7 +125,7 @@ impl ConnectionBudgets {
             balance: Arc::default(),
             from,
             budgets: Arc::clone(self),
-            uploads: Budget::new(self.uploads.max_per_holder()),
+            request_memory: Budget::new(self.request_memory.max_per_holder()),
             streams: Budget::new(self.calls.limit()),
             period: Mutex::default(),
             calls: AtomicU64::new(0),
@@ -143,8 +143,13 @@ impl ConnectionUsage {
             self.flooded.notify_one();
         }
         let slot = if method.is_long_lived() {
-            let own = self.streams.take((), 1);
-            own.and_then(|own| Some((self.budgets.streams.take(self.from, 1)?, Some(own))))
+            let of_connection = self.streams.take((), 1);
+            of_connection.and_then(|of_connection| {
+                Some((
+                    self.budgets.streams.take(self.from, 1)?,
+                    Some(of_connection),
+                ))
+            })
         } else {
             self.budgets
                 .calls
@@ -173,27 +178,27 @@ impl ConnectionUsage {
         let idle_references = Arc::strong_count(&self);
         async move {
             // The tokens of past periods, from the oldest one that still has an unread response.
-            let (mut earlier, mut idle) = (VecDeque::<Weak<()>>::new(), 0);
+            let (mut past_periods, mut idle_periods) = (VecDeque::<Weak<()>>::new(), 0);
             while tokio::time::timeout(period, self.flooded.notified())
                 .await
                 .is_err()
             {
-                while earlier
+                while past_periods
                     .front()
                     .is_some_and(|period_token| period_token.strong_count() == 0)
                 {
-                    earlier.pop_front();
+                    past_periods.pop_front();
                 }
                 let is_slow =
                     written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
-                if earlier.len() >= if is_slow { 1 } else { MAX_PERIODS } {
+                if past_periods.len() >= if is_slow { 1 } else { MAX_PERIODS } {
                     return CloseReason::Unread;
                 }
-                earlier.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
+                past_periods.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
                 let is_used =
                     self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > idle_references;
-                idle = if is_used { 0 } else { idle + 1 };
-                if idle == MAX_PERIODS {
+                idle_periods = if is_used { 0 } else { idle_periods + 1 };
+                if idle_periods == MAX_PERIODS {
                     return CloseReason::Idle;
                 }
             }
@@ -212,28 +217,28 @@ impl OpenCall {
         self.usage.budgets.message_bytes
     }
 
-    /// Like [`Self::may_take`], but reserves nothing for a small request.
-    pub fn may_hold(&self, bytes: usize) -> bool {
-        bytes <= SMALL_BYTES || self.may_take(bytes)
+    /// Like [`Self::try_reserve`], but reserves nothing for a small request.
+    pub fn try_reserve_if_large(&self, bytes: usize) -> bool {
+        bytes <= SMALL_BYTES || self.try_reserve(bytes)
     }
 
     /// Grows the request's memory reservation to `bytes`. Returns false if a budget does not allow it.
-    pub fn may_take(&self, bytes: usize) -> bool {
+    pub fn try_reserve(&self, bytes: usize) -> bool {
         let ConnectionUsage {
             from,
             budgets,
-            uploads,
+            request_memory,
             ..
         } = &*self.usage;
         self.bytes.fetch_max(bytes, Relaxed);
         let mut request = self.request.lock();
-        let (own, shared) = request.get_or_insert_with(|| {
+        let (of_connection, of_address) = request.get_or_insert_with(|| {
             (
-                uploads.empty_reservation(()),
-                budgets.uploads.empty_reservation(*from),
+                request_memory.empty_reservation(()),
+                budgets.request_memory.empty_reservation(*from),
             )
         });
-        own.grow_to(bytes) && shared.grow_to(bytes)
+        of_connection.grow_to(bytes) && of_address.grow_to(bytes)
     }
 
     /// Records that decoding JSON or gzip took `time` and produced `bytes`.
@@ -246,7 +251,7 @@ impl OpenCall {
     }
 
     /// Sets the outcome that is applied to the connection's balance when the call ends.
-    pub fn settle(&self, outcome: Outcome) {
+    pub fn set_outcome(&self, outcome: Outcome) {
         *self.outcome.lock() = outcome;
     }
 
@@ -256,7 +261,7 @@ impl OpenCall {
     }
 
     /// Returns the connection's balance if the call is being served. The messages of other calls earn no credit.
-    pub fn earning(&self) -> Option<&FrameCredit> {
+    pub fn balance_if_served(&self) -> Option<&FrameCredit> {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
 
@@ -269,22 +274,23 @@ impl OpenCall {
         let period_token = self.period_token();
         if response.body().is_end_stream() {
             // There is no body that could keep the call open, so a header value keeps it open until the headers are sent.
-            let name = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
-            let mut name = HeaderValue::from_maybe_shared(name).expect("it is plain text");
-            name.set_sensitive(true); // otherwise the HPACK table would keep the value, and with it the call
-            response.headers_mut().insert(header::SERVER, name);
+            let header_value = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
+            let mut header_value =
+                HeaderValue::from_maybe_shared(header_value).expect("it is plain text");
+            header_value.set_sensitive(true); // otherwise the HPACK table would keep the value, and with it the call
+            response.headers_mut().insert(header::SERVER, header_value);
             return response;
         }
-        let held = response.extensions_mut().remove();
-        if let Some(progress) = held.as_ref().and_then(ResponseReservation::progress) {
+        let reservation = response.extensions_mut().remove();
+        if let Some(progress) = reservation.as_ref().and_then(ResponseReservation::progress) {
             response.extensions_mut().insert(progress);
         }
         response.map(|body| {
             Body::new(ResponseBody {
                 body,
                 call: self,
-                held,
-                waiting: Some(period_token),
+                reservation,
+                unread_period_token: Some(period_token),
             })
         })
     }
@@ -304,9 +310,9 @@ impl Drop for OpenCall {
 struct ResponseBody {
     body: Body,
     call: Arc<OpenCall>,
-    held: Option<ResponseReservation>,
+    reservation: Option<ResponseReservation>,
     /// The token of the period in which the HTTP layer last took a frame. `None` once it has asked for the next frame.
-    waiting: Option<Arc<()>>,
+    unread_period_token: Option<Arc<()>>,
 }
 
 impl hyper::body::Body for ResponseBody {
@@ -317,26 +323,26 @@ impl hyper::body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.waiting = None;
+        self.unread_period_token = None;
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let counted = |bytes: Bytes| {
-            if let Some(balance) = self.call.earning() {
+        let count_and_guard = |bytes: Bytes| {
+            if let Some(balance) = self.call.balance_if_served() {
                 balance.on_response(bytes.len());
             }
             if let Some(group) = self.call.group.get() {
                 group.sent_bytes.fetch_add(bytes.len() as u64, Relaxed);
             }
-            self.waiting = Some(self.call.period_token());
+            self.unread_period_token = Some(self.call.period_token());
             attach_guard(
                 bytes,
                 (
                     Arc::clone(&self.call),
-                    self.held.clone(),
-                    self.waiting.clone(),
+                    self.reservation.clone(),
+                    self.unread_period_token.clone(),
                 ),
             )
         };
-        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
+        Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(count_and_guard))))
     }
 
     fn is_end_stream(&self) -> bool {

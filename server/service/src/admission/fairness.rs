@@ -19,7 +19,7 @@ pub(super) struct Fairness {
     /// The current ceiling, or zero if there is none.
     ceiling: AtomicU32,
     /// The largest load since the last decision, or zero if no load was near the guaranteed rate.
-    peak: AtomicU32,
+    peak_load: AtomicU32,
     /// The number of requests that have waited for a rate limit.
     pub throttled: Counter,
 }
@@ -48,27 +48,29 @@ impl Fairness {
             reason = "an estimate"
         )]
         let load = load as u32;
-        if load >= self.guaranteed() / 2 && load > self.peak.load(Relaxed) {
-            self.peak.store(load, Relaxed);
+        if load >= self.guaranteed() / 2 && load > self.peak_load.load(Relaxed) {
+            self.peak_load.store(load, Relaxed);
         }
     }
 
-    /// Adjusts the ceiling. `hurts_others` receives the largest load, and returns whether that load harms other groups. It is
+    /// Adjusts the ceiling. `harms_other_groups` receives the largest load, and returns whether that load harms other groups. It is
     /// called only if throttling is enabled and a large load was recorded.
-    pub fn decide(&self, hurts_others: impl FnOnce(u32) -> bool) {
-        let (peak, guaranteed) = (self.peak.swap(0, Relaxed), self.guaranteed());
-        let next = match self.ceiling() {
+    pub fn adjust_ceiling(&self, harms_other_groups: impl FnOnce(u32) -> bool) {
+        let (peak_load, guaranteed) = (self.peak_load.swap(0, Relaxed), self.guaranteed());
+        let new_ceiling = match self.ceiling() {
             // The largest user harms others: lower the ceiling to two thirds of its load.
-            ceiling if guaranteed > 0 && peak > 0 && hurts_others(peak) => {
-                let highest = ceiling.map_or(peak, |ceiling| ceiling.min(peak));
+            ceiling if guaranteed > 0 && peak_load > 0 && harms_other_groups(peak_load) => {
+                let highest = ceiling.map_or(peak_load, |ceiling| ceiling.min(peak_load));
                 (highest - highest / 3).max(guaranteed)
             }
             // No user is harmed, and some load is still near the ceiling: raise it by a sixteenth.
-            Some(ceiling) if ceiling / 4 < peak => ceiling.saturating_add(ceiling.div_ceil(16)),
+            Some(ceiling) if ceiling / 4 < peak_load => {
+                ceiling.saturating_add(ceiling.div_ceil(16))
+            }
             // No load is near the ceiling: remove it.
             Some(_) | None => 0,
         };
-        self.ceiling.store(next, Relaxed);
+        self.ceiling.store(new_ceiling, Relaxed);
     }
 }
 
@@ -78,14 +80,14 @@ mod tests {
 
     /// The ceilings of many decisions for groups with these demands, on a node that saturates at this load.
     fn ceilings(fairness: &Fairness, demands: &[u32], capacity: u32) -> Vec<u32> {
-        let decide = |_| {
+        let adjust_ceiling = |_| {
             let ceiling = fairness.ceiling().unwrap_or(u32::MAX);
             let loads = demands.iter().map(|demand| *demand.min(&ceiling));
             loads.clone().for_each(|load| fairness.on_load(load.into()));
-            fairness.decide(|_| loads.sum::<u32>() > capacity);
+            fairness.adjust_ceiling(|_| loads.sum::<u32>() > capacity);
             fairness.ceiling().unwrap_or(u32::MAX)
         };
-        (0..200).map(decide).skip(100).collect()
+        (0..200).map(adjust_ceiling).skip(100).collect()
     }
 
     #[test]

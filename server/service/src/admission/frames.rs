@@ -30,9 +30,9 @@ impl From<[u8; HEAD_BYTES]> for Head {
 pub(crate) struct Scanner {
     head: [u8; HEAD_BYTES],
     /// Bytes of `head` that have arrived.
-    known: usize,
+    head_bytes_received: usize,
     /// Bytes to skip before the next header.
-    payload: usize,
+    bytes_to_skip: usize,
 }
 
 impl Scanner {
@@ -40,22 +40,22 @@ impl Scanner {
     pub fn after(preface_bytes: usize) -> Self {
         Self {
             head: [0; HEAD_BYTES],
-            known: 0,
-            payload: preface_bytes,
+            head_bytes_received: 0,
+            bytes_to_skip: preface_bytes,
         }
     }
 
     /// Advances `bytes` past the next header and returns it. Returns `None` if the bytes end first.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
-        let skipped = bytes.len().min(self.payload);
-        self.payload -= skipped;
+        let skipped = bytes.len().min(self.bytes_to_skip);
+        self.bytes_to_skip -= skipped;
         let rest = &bytes[skipped..];
-        let (part, rest) = rest.split_at(rest.len().min(HEAD_BYTES - self.known));
-        self.head[self.known..][..part.len()].copy_from_slice(part);
-        (self.known, *bytes) = (self.known + part.len(), rest);
-        (self.known == HEAD_BYTES).then(|| {
+        let (part, rest) = rest.split_at(rest.len().min(HEAD_BYTES - self.head_bytes_received));
+        self.head[self.head_bytes_received..][..part.len()].copy_from_slice(part);
+        (self.head_bytes_received, *bytes) = (self.head_bytes_received + part.len(), rest);
+        (self.head_bytes_received == HEAD_BYTES).then(|| {
             let head = Head::from(self.head);
-            (self.known, self.payload) = (0, head.payload_bytes);
+            (self.head_bytes_received, self.bytes_to_skip) = (0, head.payload_bytes);
             head
         })
     }

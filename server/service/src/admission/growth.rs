@@ -33,8 +33,8 @@ impl Growth {
     pub fn stop_of(&self, group: GroupId) -> Option<Stop> {
         let own = self.own().stops.get(&group).copied();
         let notices = self.notices.read();
-        let of_peers = notices.values().filter_map(|(_, stops)| stops.get(&group));
-        of_peers.copied().max().max(own)
+        let peer_stops = notices.values().filter_map(|(_, stops)| stops.get(&group));
+        peer_stops.copied().max().max(own)
     }
 
     /// Returns the stops and the warning that follow from this node's own memory.
@@ -56,12 +56,19 @@ impl Growth {
         mut stops: Stops,
     ) -> Option<Stops> {
         let mut notices = self.notices.write();
-        let before = notices
+        let previous_stops = notices
             .remove(&from)
             .map(|(_, stops)| stops)
             .unwrap_or_default();
-        stops.extend(before.iter().filter(|(group, _)| !ids.contains(&group.0)));
-        let changed = before.keys().ne(stops.keys()).then(|| stops.clone());
+        stops.extend(
+            previous_stops
+                .iter()
+                .filter(|(group, _)| !ids.contains(&group.0)),
+        );
+        let changed = previous_stops
+            .keys()
+            .ne(stops.keys())
+            .then(|| stops.clone());
         if !stops.is_empty() {
             notices.insert(from, (now, stops));
         }
@@ -71,8 +78,8 @@ impl Growth {
     /// Removes the notices that were not repeated in time, and returns their senders.
     pub fn expire(&self, now: Instant) -> Vec<NodeId> {
         let mut expired = Vec::new();
-        self.notices.write().retain(|peer, (at, _)| {
-            let is_valid = now < *at + NOTICE_LIFETIME;
+        self.notices.write().retain(|peer, (received_at, _)| {
+            let is_valid = now < *received_at + NOTICE_LIFETIME;
             if !is_valid {
                 expired.push(*peer);
             }

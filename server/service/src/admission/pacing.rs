@@ -64,7 +64,7 @@ pub(crate) struct Pacer {
     /// Finds the frame boundaries.
     frames: Scanner,
     /// The start of the period in which `resets` were counted.
-    since: Instant,
+    reset_period_start: Instant,
     resets: usize,
     /// Whether a peer forwards calls on this connection. It then carries the resets of many clients, which the peer
     /// limits separately.
@@ -76,7 +76,7 @@ impl Pacer {
         Self {
             batches,
             frames: Scanner::after(preface_bytes),
-            since: Instant::now(),
+            reset_period_start: Instant::now(),
             resets: 0,
             is_tunnel,
         }
@@ -93,23 +93,23 @@ impl Pacer {
 
     /// Returns how many of these bytes belong to the batch.
     pub fn admit(&mut self, bytes: &[u8]) -> usize {
-        if self.resets > 0 && self.since.elapsed() >= RESET_PERIOD {
+        if self.resets > 0 && self.reset_period_start.elapsed() >= RESET_PERIOD {
             self.resets = 0;
         }
-        let (mut rest, mut left) = (bytes, self.batches.frames_left.load(Relaxed));
-        while left > 0
+        let (mut rest, mut frames_allowed) = (bytes, self.batches.frames_left.load(Relaxed));
+        while frames_allowed > 0
             && let Some(head) = self.frames.next(&mut rest)
         {
             if head.kind == RST_STREAM && !self.is_tunnel {
                 if self.resets == 0 {
-                    self.since = Instant::now();
+                    self.reset_period_start = Instant::now();
                 }
                 self.resets += 1;
             }
             // A flood is not paced, so it reaches the limit of `h2`, which ends the connection with ENHANCE_YOUR_CALM.
-            left -= usize::from(self.resets <= MAX_RESETS);
+            frames_allowed -= usize::from(self.resets <= MAX_RESETS);
         }
-        self.batches.frames_left.store(left, Relaxed);
+        self.batches.frames_left.store(frames_allowed, Relaxed);
         bytes.len() - rest.len()
     }
 }

@@ -34,13 +34,13 @@ impl Progress {
     pub(super) fn record(&self) {
         let (mut times, now) = (self.times.lock(), Instant::now());
         if times.insert(self.group, now).is_none() {
-            times.retain(|_, at| now - *at <= STUCK_TIME);
+            times.retain(|_, last_progress| now - *last_progress <= STUCK_TIME);
         }
     }
 
     pub(super) fn is_recent(&self) -> bool {
         let last = self.times.lock().get(&self.group).copied();
-        last.is_some_and(|at| at.elapsed() <= STUCK_TIME)
+        last.is_some_and(|last_progress| last_progress.elapsed() <= STUCK_TIME)
     }
 }
 
@@ -51,13 +51,18 @@ pub(crate) fn track(mut response: Response<Body>) -> Response<Body> {
     };
     response.map(|body| {
         let pieces = BodyStream::new(body).flat_map(|frame| {
-            let mut rest = Some(frame);
+            let mut unsent_frame = Some(frame);
             stream::iter(std::iter::from_fn(move || {
-                match rest.as_mut()?.as_mut().ok().and_then(Frame::data_mut) {
+                match unsent_frame
+                    .as_mut()?
+                    .as_mut()
+                    .ok()
+                    .and_then(Frame::data_mut)
+                {
                     Some(data) if data.len() > PIECE_BYTES => {
                         Some(Ok(Frame::data(data.split_to(PIECE_BYTES))))
                     }
-                    _ => rest.take(),
+                    _ => unsent_frame.take(),
                 }
             }))
         });

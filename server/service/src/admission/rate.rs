@@ -23,7 +23,7 @@ const BATCH_SECONDS: f64 = 0.01;
 const MAX_DEBT_SECONDS: f64 = 5.0;
 /// A group counts as throttled for this long after a request has waited. Its state is dropped after ten times as
 /// long without work.
-const RECENT: Duration = Duration::from_secs(2);
+const THROTTLED_WINDOW: Duration = Duration::from_secs(2);
 
 /// A class of work with its own token bucket.
 ///
@@ -75,7 +75,7 @@ pub struct RateLimit {
 #[derive(Debug)]
 struct Usage {
     /// The time up to which `used` and `load` are computed.
-    at: Instant,
+    updated_at: Instant,
     /// Units that each lane has used and that the rate has not refilled yet.
     used: [f64; LANES],
     /// Units per second, averaged over about the last second.
@@ -87,32 +87,32 @@ struct Usage {
 impl Usage {
     /// Returns the load, decayed exponentially up to `now`.
     fn load(&self, now: Instant) -> f64 {
-        self.load * (-(now - self.at).as_secs_f64()).exp()
+        self.load * (-(now - self.updated_at).as_secs_f64()).exp()
     }
 
     fn is_throttled(&self, now: Instant) -> bool {
         self.throttled
             .into_iter()
             .flatten()
-            .any(|at| now - at < RECENT)
+            .any(|throttled_at| now - throttled_at < THROTTLED_WINDOW)
     }
 
     /// Refills the buckets at `rate` for the time since the last update. Without a rate, all debts are cleared.
-    fn advance(&mut self, now: Instant, rate: Option<f64>) {
-        let seconds = (now - self.at).as_secs_f64();
+    fn refill(&mut self, now: Instant, rate: Option<f64>) {
+        let seconds = (now - self.updated_at).as_secs_f64();
         for used in &mut self.used {
             *used = rate.map_or(0.0, |rate| {
                 (used.min(rate * (1.0 + MAX_DEBT_SECONDS)) - rate * seconds).max(0.0)
             });
         }
-        (self.load, self.at) = (self.load(now), now);
+        (self.load, self.updated_at) = (self.load(now), now);
     }
 }
 
 impl RateLimit {
     pub(super) fn new(fairness: Arc<Fairness>) -> Self {
         let usage = Usage {
-            at: Instant::now(),
+            updated_at: Instant::now(),
             used: [0.0; LANES],
             load: 0.0,
             throttled: [None; LANES],
@@ -131,14 +131,14 @@ impl RateLimit {
     }
 
     /// Refills the buckets for the elapsed time, and returns the effective rate.
-    fn advance(&self, usage: &mut Usage) -> Option<f64> {
+    fn refill(&self, usage: &mut Usage) -> Option<f64> {
         let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
         let rate = quota
             .into_iter()
             .chain(self.fairness.ceiling())
             .min()
             .map(f64::from);
-        usage.advance(Instant::now(), rate);
+        usage.refill(Instant::now(), rate);
         rate
     }
 
@@ -148,9 +148,9 @@ impl RateLimit {
     }
 
     /// Returns the seconds until a lane is out of debt, or `None` if it has no debt.
-    fn debt(&self, lane: usize) -> Option<f64> {
+    fn seconds_in_debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
-        let rate = self.advance(&mut usage)?;
+        let rate = self.refill(&mut usage)?;
         // The burst is one second of the configured rate. Under a ceiling the guaranteed rate caps it, so that a rising ceiling
         // does not release a flood.
         let burst = if self.fairness.ceiling().is_some() {
@@ -161,7 +161,7 @@ impl RateLimit {
             rate
         };
         let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
-        usage.throttled[lane] = Some(usage.at);
+        usage.throttled[lane] = Some(usage.updated_at);
         self.fairness.on_load(usage.load.max(rate));
         Some(seconds)
     }
@@ -169,24 +169,26 @@ impl RateLimit {
     /// Waits until a lane is out of debt. If the lane is throttled, returns a guard that blocks the next request
     /// until it is dropped.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
-        self.wait_in(lane as usize).await
+        self.wait_by_index(lane as usize).await
     }
 
     /// Like [`Self::wait`], with the index of a [`Lane`] or an [`AddressLane`].
-    pub(super) async fn wait_in(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
+    pub(super) async fn wait_by_index(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
         self.is_limited().then_some(())?;
         let queue_guard = Arc::clone(&self.queues[lane]).lock_owned().await;
-        while let Some(seconds) = self.debt(lane) {
+        while let Some(seconds) = self.seconds_in_debt(lane) {
             tokio::time::sleep(Duration::from_secs_f64(
                 seconds.clamp(BATCH_SECONDS, RECHECK_SECONDS),
             ))
             .await;
         }
         let throttled = self.usage.lock().throttled[lane];
-        throttled.is_some_and(|at| at.elapsed() < RECENT).then(|| {
-            self.fairness.throttled.inc();
-            queue_guard
-        })
+        throttled
+            .is_some_and(|throttled_at| throttled_at.elapsed() < THROTTLED_WINDOW)
+            .then(|| {
+                self.fairness.throttled.inc();
+                queue_guard
+            })
     }
 
     /// Waits without a timeout until a lane is out of debt, and then charges `cost`.
@@ -197,24 +199,24 @@ impl RateLimit {
 
     /// Charges `cost` to a lane without waiting.
     pub fn charge(&self, lane: Lane, cost: Cost) {
-        self.charge_in(lane as usize, cost);
+        self.charge_by_index(lane as usize, cost);
     }
 
     /// Like [`Self::pay`], for an address. Returns whether the lane is throttled.
     pub(super) async fn pay_for_address(&self, lane: AddressLane, cost: Cost) -> bool {
-        let queue_guard = self.wait_in(lane as usize).await;
+        let queue_guard = self.wait_by_index(lane as usize).await;
         self.charge_address(lane, cost);
         queue_guard.is_some()
     }
 
     /// Like [`Self::charge`], for an address.
     pub(super) fn charge_address(&self, lane: AddressLane, cost: Cost) {
-        self.charge_in(lane as usize, cost);
+        self.charge_by_index(lane as usize, cost);
     }
 
-    fn charge_in(&self, lane: usize, Cost(units): Cost) {
+    fn charge_by_index(&self, lane: usize, Cost(units): Cost) {
         let mut usage = self.usage.lock();
-        self.advance(&mut usage);
+        self.refill(&mut usage);
         usage.used[lane] += units;
         usage.load += units;
         self.fairness.on_load(usage.load);
@@ -227,6 +229,6 @@ impl RateLimit {
     }
 
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        now - self.usage.lock().at > 10 * RECENT
+        now - self.usage.lock().updated_at > 10 * THROTTLED_WINDOW
     }
 }

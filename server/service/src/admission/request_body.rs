@@ -71,7 +71,7 @@ pub(crate) struct RequestBody {
     body: Either<Incoming, tonic::body::Body>,
     method: Method,
     /// The last frame of a call's single message, held back until the client ends its stream.
-    held: Option<Frame<Bytes>>,
+    withheld_frame: Option<Frame<Bytes>>,
     framing: Framing,
     /// The memory of the request's headers, or zero if they are too small to be counted.
     head_bytes: usize,
@@ -96,27 +96,27 @@ struct Framing {
 impl Framing {
     /// Returns how many messages have ended in these bytes.
     fn feed(&mut self, mut bytes: &[u8]) -> usize {
-        let mut ended = 0;
+        let mut completed_messages = 0;
         while !bytes.is_empty() {
-            let (part, rest) = bytes.split_at(self.missing().min(bytes.len()));
+            let (part, rest) = bytes.split_at(self.missing_bytes().min(bytes.len()));
             if self.received < PREFIX_BYTES {
                 self.prefix[self.received..][..part.len()].copy_from_slice(part);
             }
             bytes = rest;
             self.received += part.len();
             self.largest = self.largest.max(self.received);
-            if self.missing() == 0 {
-                (self.received, ended) = (0, ended + 1);
+            if self.missing_bytes() == 0 {
+                (self.received, completed_messages) = (0, completed_messages + 1);
             }
         }
-        ended
+        completed_messages
     }
 
     /// Returns the bytes missing from the prefix or, once the prefix is complete, from the message.
-    fn missing(&self) -> usize {
+    fn missing_bytes(&self) -> usize {
         let [_, length @ ..] = self.prefix;
         match self.received.checked_sub(PREFIX_BYTES) {
-            Some(of_message) => u32::from_be_bytes(length) as usize - of_message,
+            Some(payload_received) => u32::from_be_bytes(length) as usize - payload_received,
             None => PREFIX_BYTES - self.received,
         }
     }
@@ -133,13 +133,13 @@ impl RequestBody {
         let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
         let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
-        if !call.has_slot() || !call.may_hold(head_bytes) {
+        if !call.has_slot() || !call.try_reserve_if_large(head_bytes) {
             return Err(BackendError::Busy.into());
         }
         Ok(request.map(|body| Self {
             body,
             method,
-            held: None,
+            withheld_frame: None,
             framing: Framing::default(),
             head_bytes: if head_bytes > SMALL_BYTES {
                 head_bytes
@@ -154,12 +154,12 @@ impl RequestBody {
 
     /// Converts a request for the router, and adds read-ahead and decompression where they are needed.
     pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
-        let (mut head, upload) = request.into_parts();
-        let call = Arc::clone(&upload.call);
-        let mut body = if upload.method.shape == Shape::Duplex {
-            axum::body::Body::new(ReadAhead::new(upload, batches))
+        let (mut head, request_body) = request.into_parts();
+        let call = Arc::clone(&request_body.call);
+        let mut body = if request_body.method.shape == Shape::Duplex {
+            axum::body::Body::new(ReadAhead::new(request_body, batches))
         } else {
-            axum::body::Body::new(upload)
+            axum::body::Body::new(request_body)
         };
         if gzip::is_used(&head.headers) {
             head.headers.remove(gzip::ENCODING);
@@ -168,14 +168,15 @@ impl RequestBody {
         Request::from_parts(head, body)
     }
 
-    /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `ended` messages.
-    fn record_messages(&self, bytes: usize, ended: usize) {
+    /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `completed_messages` messages.
+    fn record_messages(&self, bytes: usize, completed_messages: usize) {
         // Each message of a reflection stream is charged as a call of its own.
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
-            (0..ended).for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
-        } else if let Some(balance) = self.call.earning() {
-            balance.on_upload(bytes, ended);
+            (0..completed_messages)
+                .for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
+        } else if let Some(balance) = self.call.balance_if_served() {
+            balance.on_upload(bytes, completed_messages);
         }
     }
 
@@ -202,35 +203,37 @@ impl Body for RequestBody {
         loop {
             let frame = match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Pending => return self.poll_deadline(cx).map(|refusal| Some(Err(refusal))),
-                Poll::Ready(None) => return Poll::Ready(self.held.take().map(Ok)),
+                Poll::Ready(None) => return Poll::Ready(self.withheld_frame.take().map(Ok)),
                 Poll::Ready(Some(frame)) => frame.map_err(Status::from_error)?,
             };
             let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
                 continue;
             };
-            if self.held.is_some() {
-                let surplus = Status::invalid_argument("multiraft: this call takes one message");
-                return Poll::Ready(Some(Err(surplus)));
+            if self.withheld_frame.is_some() {
+                let too_many_messages =
+                    Status::invalid_argument("multiraft: this call takes one message");
+                return Poll::Ready(Some(Err(too_many_messages)));
             }
             if let Some(group) = self.call.group.get() {
                 group.received_bytes.fetch_add(data.len() as u64, Relaxed);
             }
-            let ended = self.framing.feed(data);
-            let announced = self.framing.received + self.framing.missing() - PREFIX_BYTES;
-            if self.method.is_etcd_api() && announced > self.call.message_bytes() {
+            let completed_messages = self.framing.feed(data);
+            let announced_bytes =
+                self.framing.received + self.framing.missing_bytes() - PREFIX_BYTES;
+            if self.method.is_etcd_api() && announced_bytes > self.call.message_bytes() {
                 // Tonic's decoder would return `OUT_OF_RANGE`, which etcd uses for a compacted revision.
                 return Poll::Ready(Some(Err(too_large(&self.call))));
             }
             if self.method.has_request_stream() {
-                self.record_messages(data.len(), ended);
+                self.record_messages(data.len(), completed_messages);
             }
             let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
-            if !self.call.may_hold(bytes) {
+            if !self.call.try_reserve_if_large(bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }
-            if ended > 0 {
+            if completed_messages > 0 {
                 if !self.method.has_request_stream() {
-                    self.held = Some(frame);
+                    self.withheld_frame = Some(frame);
                     continue;
                 }
                 self.deadline = None;
@@ -240,7 +243,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.held.is_none() && self.body.is_end_stream()
+        self.withheld_frame.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -260,7 +263,7 @@ mod tests {
             let ends: usize = bytes.chunks(size).map(|part| framing.feed(part)).sum();
             assert_eq!(ends, 2);
             assert_eq!(
-                (framing.largest, framing.received, framing.missing()),
+                (framing.largest, framing.received, framing.missing_bytes()),
                 (9, 7, 7)
             );
         }

@@ -39,12 +39,12 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 #[derive(Debug, Clone)]
 pub struct ResponseBudget {
     /// The main budget, which all responses use first.
-    all: Arc<Budget<GroupId>>,
+    main_budget: Arc<Budget<GroupId>>,
     /// The fallback for responses to writes, which a client cannot request again.
-    reserve: Arc<Budget<GroupId>>,
-    /// The budget for reads that exceed a group's share of `all`.
+    write_fallback: Arc<Budget<GroupId>>,
+    /// The budget for reads that exceed a group's share of `main_budget`.
     large: Arc<Budget<GroupId>>,
-    /// The bytes of `all` that a read in `large` reserves in addition.
+    /// The bytes of `main_budget` that a read in `large` reserves in addition.
     deposit_bytes: Arc<AtomicUsize>,
     /// The wait queues. One read of each group is in the node's queue, whose key is `None`. The others wait in
     /// their group's queue.
@@ -55,10 +55,10 @@ pub struct ResponseBudget {
 
 /// The memory reservation of a response. It travels in the response's extensions, and then with its bytes until they are sent.
 #[derive(Debug, Clone)]
-pub struct ResponseReservation(Arc<Held>);
+pub struct ResponseReservation(Arc<ReservedMemory>);
 
 #[derive(Debug)]
-struct Held {
+struct ReservedMemory {
     share: Reservation<GroupId>,
     progress: Progress,
     /// The reservation in the main budget that a large read needs in addition.
@@ -68,7 +68,7 @@ struct Held {
 impl ResponseReservation {
     /// Returns the extension for [`super::progress::track`], if the response is large.
     pub(super) fn progress(&self) -> Option<Progress> {
-        let Held {
+        let ReservedMemory {
             share, progress, ..
         } = &*self.0;
         (share.amount() > PIECE_BYTES).then(|| progress.clone())
@@ -84,12 +84,12 @@ pub struct PartialResponse {
     /// The limit of `share`.
     max_bytes: usize,
     /// The reservation in the budget for large reads, if the response may exceed `max_bytes`.
-    large: Option<LargeShare>,
+    large: Option<LargeReservation>,
     /// The reservation in the main budget, after the response has moved to the budget for large reads.
     deposit: Option<Reservation<GroupId>>,
 }
 
-struct LargeShare {
+struct LargeReservation {
     /// Empty until it replaces the response's ordinary reservation.
     share: Reservation<GroupId>,
     max_bytes: usize,
@@ -102,8 +102,8 @@ impl ResponseBudget {
         Self {
             large: Budget::new(0),
             deposit_bytes: Arc::default(),
-            all: Budget::with_floor(bytes, FLOOR_BYTES),
-            reserve: Budget::with_floor(bytes / 4, WRITE_BYTES),
+            main_budget: Budget::with_floor(bytes, FLOOR_BYTES),
+            write_fallback: Budget::with_floor(bytes / 4, WRITE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
             times: Arc::default(),
         }
@@ -111,8 +111,8 @@ impl ResponseBudget {
 
     /// Resizes the main budget. The fallback for writes has a quarter of its size.
     pub(super) fn resize(&self, bytes: usize) {
-        self.all.resize(bytes);
-        self.reserve.resize(bytes / 4);
+        self.main_budget.resize(bytes);
+        self.write_fallback.resize(bytes / 4);
     }
 
     /// Sizes the budget for large reads so that one read of `bytes` fits.
@@ -130,10 +130,10 @@ impl ResponseBudget {
     /// Starts an empty reservation for a response.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
-            share: self.all.empty_reservation(group),
+            share: self.main_budget.empty_reservation(group),
             progress: self.progress(group),
             bytes: 0,
-            max_bytes: self.all.max_per_holder(),
+            max_bytes: self.main_budget.max_per_holder(),
             large: None,
             deposit: None,
         }
@@ -143,7 +143,7 @@ impl ResponseBudget {
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
         let max_bytes = self.large.max_per_holder();
         PartialResponse {
-            large: (max_bytes > self.most()).then(|| LargeShare {
+            large: (max_bytes > self.most()).then(|| LargeReservation {
                 share: self.large.empty_reservation(group),
                 max_bytes,
                 deposit_bytes: self.deposit_bytes.load(Ordering::Relaxed),
@@ -158,16 +158,17 @@ impl ResponseBudget {
         group: GroupId,
         bytes: usize,
     ) -> Result<PartialResponse, Status> {
-        let (mut held, mut changed) = (self.all.held(group), Instant::now());
+        let (mut reserved_bytes, mut last_change_at) =
+            (self.main_budget.reserved_by(group), Instant::now());
         // A small response skips the queues, so that a single-key read never waits behind a large range.
         let queue =
             |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
-        let _first_of_group = queue(Some(group)).await;
+        let _group_queue_permit = queue(Some(group)).await;
         loop {
-            let _first = queue(None).await;
+            let _node_queue_permit = queue(None).await;
             let mut partial = self.begin_read(group); // the budget may have shrunk since the last attempt
-            let began = Instant::now();
-            while began.elapsed() < QUEUE_TIME_SLICE {
+            let slice_start = Instant::now();
+            while slice_start.elapsed() < QUEUE_TIME_SLICE {
                 if partial.reserve(bytes.min(partial.limit())) {
                     if bytes > WRITE_BYTES {
                         // Responses of equal size replace each other without changing the reserved amount, so
@@ -176,11 +177,12 @@ impl ResponseBudget {
                     }
                     return Ok(partial);
                 }
-                let before = std::mem::replace(&mut held, self.all.held(group));
+                let previously_reserved =
+                    std::mem::replace(&mut reserved_bytes, self.main_budget.reserved_by(group));
                 // Refuse the read if its group keeps at least half of its share reserved, and its clients read nothing.
-                if held != before || held < self.most() / 2 {
-                    changed = Instant::now();
-                } else if changed.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
+                if reserved_bytes != previously_reserved || reserved_bytes < self.most() / 2 {
+                    last_change_at = Instant::now();
+                } else if last_change_at.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
                     return Err(BackendError::Busy.into());
                 }
                 tokio::time::sleep(POLL_PERIOD).await;
@@ -204,18 +206,18 @@ impl ResponseBudget {
 
     /// Wraps `response` in a reply that counts against its group until the client has read it.
     pub fn reply<T: Message>(&self, group: GroupId, response: T) -> Result<Reply<T>, Status> {
-        let held = self.hold(group, response.encoded_len())?;
-        Ok(counted(response, held))
+        let reservation = self.hold(group, response.encoded_len())?;
+        Ok(counted(response, reservation))
     }
 
     /// Returns the maximum number of bytes that one group can reserve.
     pub fn most(&self) -> usize {
-        self.all.max_per_holder()
+        self.main_budget.max_per_holder()
     }
 
     /// Checks that there is enough memory to start a write whose response may contain values.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
-        self.reserve
+        self.write_fallback
             .can_take(group, WRITE_BYTES)
             .then_some(())
             .ok_or(BackendError::Busy)
@@ -225,15 +227,15 @@ impl ResponseBudget {
     /// exhausted, and returns `None` if that fails.
     pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
         let bytes = response.encoded_len();
-        let held = match self.hold(group, bytes) {
-            Ok(held) => held,
-            Err(_) => Some(ResponseReservation(Arc::new(Held {
-                share: self.reserve.take(group, bytes)?,
+        let reservation = match self.hold(group, bytes) {
+            Ok(reservation) => reservation,
+            Err(_) => Some(ResponseReservation(Arc::new(ReservedMemory {
+                share: self.write_fallback.take(group, bytes)?,
                 progress: self.progress(group),
                 _deposit: None,
             }))),
         };
-        Some(counted(response, held))
+        Some(counted(response, reservation))
     }
 
     /// Reserves memory for watch events, or returns `None` if the budget lacks the capacity ("room").
@@ -242,15 +244,15 @@ impl ResponseBudget {
     /// leave a little for small ones, so that stuck watchers do not starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
-        if bytes >= FLOOR_BYTES / 2 && !self.all.can_take(group, bytes + self.most() / 64) {
+        if bytes >= FLOOR_BYTES / 2 && !self.main_budget.can_take(group, bytes + self.most() / 64) {
             return None;
         }
-        self.all.take(group, bytes)
+        self.main_budget.take(group, bytes)
     }
 
     /// Returns `bytes` with a reservation attached, which lasts until they are dropped. The reservation may exceed the budget.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
-        let share = self.all.force_take(group, bytes.len());
+        let share = self.main_budget.force_take(group, bytes.len());
         attach_guard(bytes, share)
     }
 }
@@ -284,7 +286,7 @@ impl PartialResponse {
 
     /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither.
     fn move_to_large(&mut self, bytes: usize) -> bool {
-        let fits = |large: &mut LargeShare| {
+        let fits = |large: &mut LargeReservation| {
             let has_both = large.share.grow_to(bytes) && self.share.grow_to(large.deposit_bytes);
             if !has_both {
                 large.share.shrink_to(0);
@@ -326,7 +328,7 @@ impl PartialResponse {
     pub fn end(mut self) -> Option<ResponseReservation> {
         self.share.shrink_to(self.bytes);
         (self.bytes >= UNIT_BYTES).then(|| {
-            ResponseReservation(Arc::new(Held {
+            ResponseReservation(Arc::new(ReservedMemory {
                 share: self.share,
                 progress: self.progress,
                 _deposit: self.deposit,
@@ -336,10 +338,10 @@ impl PartialResponse {
 }
 
 /// Wraps `response` in a reply that carries its memory reservation.
-pub fn counted<T>(response: T, held: Option<ResponseReservation>) -> Reply<T> {
+pub fn counted<T>(response: T, reservation: Option<ResponseReservation>) -> Reply<T> {
     let mut reply = Reply::new(response);
-    if let Some(held) = held {
-        reply.extensions_mut().insert(held);
+    if let Some(reservation) = reservation {
+        reply.extensions_mut().insert(reservation);
     }
     reply
 }

@@ -14,7 +14,7 @@ use super::fairness::Fairness;
 use super::rate::{Lane, RateLimit};
 
 /// The number of bytes of a watched key that the statistics show.
-const SHOWN_KEY_BYTES: usize = 80;
+const MAX_REPORTED_KEY_BYTES: usize = 80;
 
 /// The admission state of one group on this node.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl Tenant {
     /// Registers a new watch, and returns its event counter.
     pub fn count_watch(&self, key: &[u8], range_end: &[u8]) -> Arc<WatchCount> {
         let count = Arc::new(WatchCount {
-            key: key[..key.len().min(SHOWN_KEY_BYTES)].to_vec(),
+            key: key[..key.len().min(MAX_REPORTED_KEY_BYTES)].to_vec(),
             is_range: !range_end.is_empty(),
             events: AtomicU64::new(0),
         });
@@ -74,8 +74,8 @@ impl Tenant {
         // Remove ended watches before the vector grows. The spare capacity keeps these scans rare.
         if watches.len() == watches.capacity() {
             watches.retain(|watch| watch.strong_count() > 0);
-            let alive = watches.len();
-            watches.reserve(alive);
+            let open_watches = watches.len();
+            watches.reserve(open_watches);
         }
         watches.push(Arc::downgrade(&count));
         count
@@ -92,18 +92,18 @@ impl Tenant {
 
     /// Returns up to `limit` watches, the busiest first.
     pub fn busiest_watches(&self, limit: usize) -> Vec<WatchLoad> {
-        let mut all: Vec<_> = self
+        let mut watches: Vec<_> = self
             .watches
             .lock()
             .iter()
             .filter_map(Weak::upgrade)
             .collect();
-        all.sort_by_cached_key(|watch| std::cmp::Reverse(watch.events.load(Relaxed)));
-        let shown = all.iter().take(limit).map(|watch| WatchLoad {
+        watches.sort_by_cached_key(|watch| std::cmp::Reverse(watch.events.load(Relaxed)));
+        let busiest = watches.iter().take(limit).map(|watch| WatchLoad {
             key: watch.key.clone(),
             is_range: watch.is_range,
             events: watch.events.load(Relaxed),
         });
-        shown.collect()
+        busiest.collect()
     }
 }

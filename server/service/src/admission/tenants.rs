@@ -124,8 +124,8 @@ impl Tenants {
     /// Returns the rate limit of a client's address.
     pub fn of_address(&self, from: IpAddr) -> Arc<RateLimit> {
         let mut addresses = self.addresses.lock();
-        let has_own = addresses.len() < MAX_ADDRESSES || addresses.contains_key(&from);
-        let bucket = addresses.entry(if has_own { from } else { OTHER_ADDRESSES });
+        let has_own_limit = addresses.len() < MAX_ADDRESSES || addresses.contains_key(&from);
+        let bucket = addresses.entry(if has_own_limit { from } else { OTHER_ADDRESSES });
         Arc::clone(bucket.or_insert_with(|| Arc::new(RateLimit::new(Arc::clone(&self.fairness)))))
     }
 
@@ -137,11 +137,11 @@ impl Tenants {
         kind: Kind,
         bytes: usize,
     ) -> Result<Permit<'_>, BackendError> {
-        let counted = if bytes < SMALL_BYTES { 0 } else { bytes };
+        let counted_bytes = if bytes < SMALL_BYTES { 0 } else { bytes };
         let permit = Permit {
             _memory: self
                 .memory
-                .take(tenant.group, counted)
+                .take(tenant.group, counted_bytes)
                 .ok_or(BackendError::Busy)?,
             tenants: self,
             tenant,
@@ -194,13 +194,13 @@ impl Tenants {
     pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
-            self.fairness.decide(|peak| {
+            self.fairness.adjust_ceiling(|peak| {
                 // A group is protected if it is active, and has less than a quarter of the largest load.
-                let (now, smaller) = (Instant::now(), 0.1..f64::from(peak) / 4.0);
+                let (now, protected_loads) = (Instant::now(), 0.1..f64::from(peak) / 4.0);
                 let groups = self.groups.read();
                 let mut protected = groups
                     .values()
-                    .filter(|tenant| smaller.contains(&tenant.bucket.load(now).0));
+                    .filter(|tenant| protected_loads.contains(&tenant.bucket.load(now).0));
                 protected.nth(PROTECTED_GROUPS - 1).is_some() && is_saturated()
             });
         }
@@ -212,7 +212,7 @@ impl Tenants {
 
     /// Periodically removes the state of idle groups and addresses, and logs a throttled address. Never returns.
     pub async fn tend(&self) {
-        let mut warned = None::<Instant>;
+        let mut last_warning_at = None::<Instant>;
         loop {
             tokio::time::sleep(CLEANUP_PERIOD).await;
             let now = Instant::now();
@@ -222,10 +222,10 @@ impl Tenants {
             let mut addresses = self.addresses.lock();
             addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_idle(now));
             let mut throttled = addresses.iter().filter(|(_, bucket)| bucket.load(now).1);
-            if warned.is_none_or(|at| now - at > WARNING_PERIOD)
+            if last_warning_at.is_none_or(|at| now - at > WARNING_PERIOD)
                 && let Some((from, _)) = throttled.next()
             {
-                warned = Some(now);
+                last_warning_at = Some(now);
                 let others = throttled.count();
                 tracing::warn!(%from, others, "an address is slowed: it opens many connections, or sends many calls that fail or belong to no group");
             }
@@ -238,11 +238,11 @@ impl Permit<'_> {
         if !self.tenant.bucket.is_limited() {
             return Ok(None);
         }
-        let waited = Box::pin(tokio::time::timeout(
+        let waiting = Box::pin(tokio::time::timeout(
             MAX_WAIT,
             self.tenant.bucket.wait(self.lane),
         ));
-        waited.await.map_err(|_| BackendError::Busy)
+        waiting.await.map_err(|_| BackendError::Busy)
     }
 
     /// Waits for the group's rate limit, and charges `cost`. The next waiting request proceeds only after the charge.

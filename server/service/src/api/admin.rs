@@ -51,17 +51,17 @@ impl Admin for AdminService {
         &self,
         request: Request<BootstrapGroupsRequest>,
     ) -> Reply<BootstrapGroupsResponse> {
-        let groups = memberships(request.into_inner().groups, convert::new_group)?;
+        let groups = parse_group_configs(request.into_inner().groups, convert::new_group)?;
         // `Lifecycle` starts and stops this node's replicas.
         let lifecycle = self.0.lifecycle();
-        let refused = encode(&lifecycle.bootstrap(groups, BootstrapMode::Bulk).await);
+        let refused = encode_refusals(&lifecycle.bootstrap(groups, BootstrapMode::Bulk).await);
         Ok(Response::new(BootstrapGroupsResponse { refused }))
     }
 
     async fn join_groups(&self, request: Request<JoinGroupsRequest>) -> Reply<JoinGroupsResponse> {
         let timeout = call_timeout(&request);
-        let groups = memberships(request.into_inner().groups, convert::group)?;
-        let refused = encode(&self.0.lifecycle().join_all(groups, timeout).await?);
+        let groups = parse_group_configs(request.into_inner().groups, convert::group)?;
+        let refused = encode_refusals(&self.0.lifecycle().join_all(groups, timeout).await?);
         Ok(Response::new(JoinGroupsResponse { refused }))
     }
 
@@ -155,8 +155,8 @@ impl Admin for AdminService {
         // An export is unconfirmed if no quorum has confirmed that it is current.
         let stale = (!export.is_confirmed).then_some(UNCONFIRMED);
         let corrupt = export.is_corrupt.then_some(CORRUPT_EXPORT);
-        for mark in stale.into_iter().chain(corrupt) {
-            response.metadata_mut().insert(mark, 1_u32.into());
+        for metadata_key in stale.into_iter().chain(corrupt) {
+            response.metadata_mut().insert(metadata_key, 1_u32.into());
         }
         Ok(response)
     }
@@ -175,7 +175,7 @@ impl Admin for AdminService {
 }
 
 /// Converts all group configurations. One malformed group fails the whole batch before any group is started.
-fn memberships(
+fn parse_group_configs(
     groups: Vec<GroupConfig>,
     convert: impl Fn(Option<GroupConfig>) -> Result<(GroupId, Membership), Status>,
 ) -> Result<Vec<(GroupId, Membership)>, Status> {
@@ -183,7 +183,7 @@ fn memberships(
 }
 
 /// Converts the groups that were not started, each with its error, to their protobuf form.
-fn encode(refusals: &Refusals) -> Vec<RefusedGroup> {
+fn encode_refusals(refusals: &Refusals) -> Vec<RefusedGroup> {
     let refused = refusals.iter().map(|(group, status)| RefusedGroup {
         group_id: group.0,
         code: status.code().into(),

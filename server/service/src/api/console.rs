@@ -43,8 +43,8 @@ impl console_server::Console for ConsoleService {
     }
 
     async fn group(&self, request: Request<GroupRequest>) -> Reply<GroupResponse> {
-        let (role, named) = (self.role(&request)?, request.get_ref().group.parse()?);
-        self.0.group(named, role).await.map(Response::new)
+        let (role, group_ref) = (self.role(&request)?, request.get_ref().group.parse()?);
+        self.0.group(group_ref, role).await.map(Response::new)
     }
 
     /// Runs a maintenance action ("upkeep") on any node of the cluster.

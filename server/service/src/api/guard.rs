@@ -44,7 +44,7 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
 
 /// Authorizes a call. A method that needs no role on the node needs the group's root user instead. It also takes one of the
 /// group's permits for audited calls, after the client was authorized.
-async fn admit(
+async fn authorize(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
     method: Method,
@@ -102,7 +102,7 @@ pub(crate) async fn guard(
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
-    if let Err(refusal) = admit(&gate, &head, method).await {
+    if let Err(refusal) = authorize(&gate, &head, method).await {
         audit_refusal(uri.path(), extensions);
         let advice = if method.kind == Kind::Membership && !gate.mode().is_root_operator() {
             "; only operators change members: ask one"
@@ -131,8 +131,8 @@ pub(crate) async fn guard(
         SMALL_REQUEST_BYTES
     };
     // A request stream carries bulk data, which is not logged.
-    let known = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
-    let input = known.map(|known| known.input());
+    let descriptor = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
+    let input = descriptor.map(|descriptor| descriptor.input());
     let response = match audit.read(request, max_bytes, input).await {
         Ok(request) => {
             audit.write("begun"); // in case the process dies before the call ends
@@ -184,8 +184,9 @@ impl Audit {
         let length = body
             .first_chunk()
             .map(|&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length));
-        let is_one = length.is_some_and(|length| PREFIX_BYTES + length as usize == body.len());
-        let message = message.ok().filter(|_| is_one).ok_or_else(|| {
+        let is_single_message =
+            length.is_some_and(|length| PREFIX_BYTES + length as usize == body.len());
+        let message = message.ok().filter(|_| is_single_message).ok_or_else(|| {
             Status::invalid_argument(
                 "the request must be one message of its type, without compression",
             )

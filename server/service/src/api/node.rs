@@ -63,8 +63,8 @@ impl Node for NodeService {
 
     async fn watch(&self, _request: Request<WatchRequest>) -> Reply<Self::WatchStream> {
         // The stream starts with events that describe the current state.
-        let (present, live) = self.0.events.subscribe();
-        let live = live.map(|event| {
+        let (initial_events, later_events) = self.0.events.subscribe();
+        let later_events = later_events.map(|event| {
             event.map_err(|Lost(lost)| {
                 Status::resource_exhausted(format!(
                     "the watcher was too slow and lost {lost} events: watch again for the present \
@@ -72,7 +72,7 @@ impl Node for NodeService {
                 ))
             })
         });
-        let stream = tokio_stream::iter(present.into_iter().map(Ok)).chain(live);
+        let stream = tokio_stream::iter(initial_events.into_iter().map(Ok)).chain(later_events);
         Ok(Response::new(Box::pin(stream)))
     }
 }

@@ -63,18 +63,18 @@ pub(crate) fn serve(
     let failed = node.host.metrics().fenced.clone();
     let requests = Arc::clone(&metrics.calls);
     let pages = health::router(node.gate.clone(), metrics);
-    let keys = KvServer::new(KvService::new(node.gate.clone()))
+    let kv_service = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(Arc::clone(operations), health_service)?
         .add_service(ConsoleServer::new(ConsoleService(console.clone())))
-        .add_service(keys.clone())
+        .add_service(kv_service.clone())
         .into_axum_router()
         .merge(streamed::router(&node.gate))
         .layer(guard);
     let console = console::router(routes.clone(), console);
     let dispatcher = Dispatcher {
-        keys: Some(keys),
+        kv_service: Some(kv_service),
         others: routes
             .layer(middleware::from_fn(grpc_only))
             .merge(pages)
@@ -86,10 +86,10 @@ pub(crate) fn serve(
         admission: Arc::clone(&node.gate.admission),
         failed,
     };
-    let until = async {
+    let shutdown = async {
         drop(stopped.await); // a stop was requested, or the node was dropped
     };
-    Ok(tokio::spawn(dispatch::serve(port, dispatcher, until)))
+    Ok(tokio::spawn(dispatch::serve(port, dispatcher, shutdown)))
 }
 
 /// Returns the routes of all gRPC services, except for the KV and console services, which [`serve`] adds.

@@ -26,7 +26,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let dispatcher = Dispatcher {
-        keys: None::<KvServer<KvService<GroupOfOne>>>,
+        kv_service: None::<KvServer<KvService<GroupOfOne>>>,
         others: services.into_axum_router(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),

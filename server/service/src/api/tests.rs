@@ -74,7 +74,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
     let address = format!("http://{}", listener.local_addr().unwrap());
     let failed = Gauge::default();
     let dispatcher = Dispatcher {
-        keys: None,
+        kv_service: None,
         others: Router::new(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
@@ -104,7 +104,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
     let backend = GroupOfOne::new();
     *backend.local.lock().unwrap() = Err(BackendError::Elsewhere(GROUPS[0]));
     let dispatcher = Dispatcher {
-        keys: Some(KvServer::new(KvService::new(Gate::new(backend)))),
+        kv_service: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         others: Router::new(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),

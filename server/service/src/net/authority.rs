@@ -44,7 +44,7 @@ const AUTHORITY_INDEX: usize = 1;
 /// Escapes the authorities in a connection's bytes.
 pub(super) struct Escaper {
     /// An incomplete frame.
-    held: BytesMut,
+    incomplete_frame: BytesMut,
     /// Bytes of the preface that have not passed yet.
     preface_bytes: usize,
     /// Whether any authority on this connection has needed escaping.
@@ -55,7 +55,7 @@ pub(super) struct Escaper {
 impl Escaper {
     pub fn new(preface_bytes: usize) -> Self {
         Self {
-            held: BytesMut::new(),
+            incomplete_frame: BytesMut::new(),
             preface_bytes,
             has_escaped: false,
             is_done: false,
@@ -71,17 +71,19 @@ impl Escaper {
     pub fn feed(&mut self, bytes: &[u8]) -> Bytes {
         let (preface, frames) = bytes.split_at(bytes.len().min(self.preface_bytes));
         self.preface_bytes -= preface.len();
-        self.held.extend_from_slice(frames);
+        self.incomplete_frame.extend_from_slice(frames);
         let mut out = BytesMut::from(preface);
         while !self.is_done
-            && let Some(&head) = self.held.first_chunk::<HEAD_BYTES>()
+            && let Some(&head) = self.incomplete_frame.first_chunk::<HEAD_BYTES>()
         {
             let head = Head::from(head);
             self.is_done = head.payload_bytes > FRAME_BYTES; // `h2` ends the connection
-            if self.held.len() < HEAD_BYTES + head.payload_bytes {
+            if self.incomplete_frame.len() < HEAD_BYTES + head.payload_bytes {
                 break;
             }
-            let frame = self.held.split_to(HEAD_BYTES + head.payload_bytes);
+            let frame = self
+                .incomplete_frame
+                .split_to(HEAD_BYTES + head.payload_bytes);
             let is_request = head.kind == HEADERS;
             let escaped = is_request.then(|| escape_frame(&frame, head)).flatten();
             self.has_escaped |= escaped.is_some();
@@ -89,7 +91,7 @@ impl Escaper {
             out.extend_from_slice(escaped.as_deref().unwrap_or(&frame));
         }
         if self.is_done {
-            out.extend_from_slice(&self.held.split());
+            out.extend_from_slice(&self.incomplete_frame.split());
         }
         out.freeze()
     }
@@ -97,10 +99,10 @@ impl Escaper {
 
 /// Returns a HEADERS frame with its authority escaped, if it has a literal one that needs it.
 fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
-    let has = |flag| usize::from(head.flags & flag != 0);
-    let padding = has(PADDED) * usize::from(*frame.get(HEAD_BYTES)?);
+    let flag_bit = |flag| usize::from(head.flags & flag != 0);
+    let padding = flag_bit(PADDED) * usize::from(*frame.get(HEAD_BYTES)?);
     let end = frame.len().checked_sub(padding)?;
-    let mut block = frame.get(HEAD_BYTES + has(PADDED) + 5 * has(PRIORITY)..end)?;
+    let mut block = frame.get(HEAD_BYTES + flag_bit(PADDED) + 5 * flag_bit(PRIORITY)..end)?;
     skip_to_authority(&mut block)?;
     let start = end - block.len();
     let value = take_string(&mut block)?.decode()?;
@@ -192,14 +194,14 @@ fn take_integer(block: &mut &[u8], prefix_bits: u32) -> Option<usize> {
 
 /// Appends the length of a string without Huffman coding.
 fn put_length(out: &mut Vec<u8>, length: usize) {
-    let low = |value: usize| value.to_le_bytes()[0];
-    out.push(low(length.min(0x7f)));
+    let low_byte = |value: usize| value.to_le_bytes()[0];
+    out.push(low_byte(length.min(0x7f)));
     if let Some(mut rest) = length.checked_sub(0x7f) {
         while rest >= 0x80 {
-            out.push(low(rest) | 0x80);
+            out.push(low_byte(rest) | 0x80);
             rest >>= 7;
         }
-        out.push(low(rest));
+        out.push(low_byte(rest));
     }
 }
 
@@ -245,9 +247,10 @@ fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
 ///
 /// The request does not show which endpoint of a list was dialled. An endpoint that names a group therefore applies to all.
 pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
-    let kept = request.extensions_mut().get_mut::<Authority>();
+    let stored = request.extensions_mut().get_mut::<Authority>();
     let is_special = |byte| byte == b',' || original(byte).is_some();
-    let Some(Authority(authority)) = kept.filter(|kept| kept.0.bytes().any(is_special)) else {
+    let Some(Authority(authority)) = stored.filter(|stored| stored.0.bytes().any(is_special))
+    else {
         return Ok(());
     };
     let original = unescape(authority);
@@ -260,7 +263,9 @@ pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<()
                 )));
             }
             // Take the first endpoint, and replace it with the first one that names a group.
-            (None, named) | (Some((_, None)), named @ Some(_)) => chosen = Some((endpoint, named)),
+            (None, named_group) | (Some((_, None)), named_group @ Some(_)) => {
+                chosen = Some((endpoint, named_group))
+            }
             // Keep the earlier choice.
             (Some(_), _) => {}
         }

@@ -32,14 +32,14 @@ struct Shared<S> {
 
 /// Signals that all runnable tasks have run. It has its own waker, because responses wake the writer earlier.
 #[derive(Default)]
-struct Round {
-    is_over: AtomicBool,
+struct YieldSignal {
+    has_fired: AtomicBool,
     writer: AtomicWaker,
 }
 
-impl Wake for Round {
+impl Wake for YieldSignal {
     fn wake(self: Arc<Self>) {
-        self.is_over.store(true, Ordering::Release);
+        self.has_fired.store(true, Ordering::Release);
         self.writer.wake();
     }
 }
@@ -66,28 +66,31 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         (Self(Arc::clone(&shared)), Self(shared))
     }
 
-    /// Polls `user`, the future that uses the stream, until it ends or a write fails. To have its last bytes delivered, `user`
+    /// Polls `connection`, the future that uses the stream, until it ends or a write fails. To have its last bytes delivered, `connection`
     /// must shut the stream down.
-    pub fn drive(self, mut user: impl Future<Output = ()> + Unpin) -> impl Future<Output = ()> {
-        let (round, mut has_begun) = (Arc::<Round>::default(), false);
+    pub fn drive(
+        self,
+        mut connection: impl Future<Output = ()> + Unpin,
+    ) -> impl Future<Output = ()> {
+        let (signal, mut has_yielded) = (Arc::<YieldSignal>::default(), false);
         poll_fn(move |cx| {
-            let polled = Pin::new(&mut user).poll(cx);
+            let polled = Pin::new(&mut connection).poll(cx);
             let mut shared = self.0.lock();
             // Delay the write until the other runnable tasks have run.
             if polled.is_pending() && !shared.buffer.is_empty() {
-                round.writer.register(cx.waker());
-                if !std::mem::replace(&mut has_begun, true) {
-                    round.is_over.store(false, Ordering::Release);
-                    // Tokio wakes a task that has yielded only after the other runnable tasks. Here it wakes the `Round`.
-                    let waker = Waker::from(Arc::clone(&round));
+                signal.writer.register(cx.waker());
+                if !std::mem::replace(&mut has_yielded, true) {
+                    signal.has_fired.store(false, Ordering::Release);
+                    // Tokio wakes a task that has yielded only after the other runnable tasks. Here it wakes the `YieldSignal`.
+                    let waker = Waker::from(Arc::clone(&signal));
                     _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
                 }
-                if !round.is_over.load(Ordering::Acquire) {
+                if !signal.has_fired.load(Ordering::Acquire) {
                     return Poll::Pending;
                 }
             }
             let drained = shared.poll_drain(cx);
-            has_begun &= !shared.buffer.is_empty();
+            has_yielded &= !shared.buffer.is_empty();
             if let Poll::Ready(Err(error)) = drained {
                 tracing::debug!(%error, "a write to a client has failed");
                 return Poll::Ready(());
@@ -117,12 +120,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         if shared.buffer.len() >= MAX_BUFFER_BYTES {
             ready!(shared.poll_drain(cx))?;
         }
-        let taken = buf.len().min(MAX_BUFFER_BYTES);
+        let accepted = buf.len().min(MAX_BUFFER_BYTES);
         if shared.buffer.is_empty() {
             shared.buffer.reserve(INITIAL_BUFFER_BYTES);
         }
-        shared.buffer.extend_from_slice(&buf[..taken]);
-        Poll::Ready(Ok(taken))
+        shared.buffer.extend_from_slice(&buf[..accepted]);
+        Poll::Ready(Ok(accepted))
     }
 
     /// Does nothing, because [`Corked::drive`] flushes.

@@ -48,7 +48,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
-use self::responses::{hosted, refused};
+use self::responses::{drain_and_refuse, serve_until_abandoned};
 use super::authority;
 use super::cork::Corked;
 use super::forward::{self, Credentials, ForwardTarget, Forwarder, Protocol};
@@ -79,12 +79,12 @@ const HEAD_BYTES: usize = 16 << 10;
 type Reply = BoxFuture<Response<Body>, Infallible>;
 
 /// The KV service, which is called without the router.
-pub(crate) trait KeysService:
+pub(crate) trait DirectKvService:
     Service<Request<RequestBody>, Response = Response<Body>, Error = Infallible, Future = Reply> + Clone
 {
 }
 
-impl<K> KeysService for K where
+impl<K> DirectKvService for K where
     K: Service<Request<RequestBody>, Response = Response<Body>, Error = Infallible, Future = Reply>
         + Clone
 {
@@ -93,7 +93,7 @@ impl<K> KeysService for K where
 /// Passes each request to a local service, or forwards it to another node.
 pub(crate) struct Dispatcher<K> {
     /// The KV service. If it is `None`, KV calls go through the router too.
-    pub keys: Option<K>,
+    pub kv_service: Option<K>,
     /// The router for all other services, and for the HTTP pages.
     pub others: Router,
     /// The metrics that count each call.
@@ -109,7 +109,7 @@ pub(crate) struct Dispatcher<K> {
     pub forwarder: Option<Arc<Forwarder>>,
 }
 
-impl<K: KeysService> Dispatcher<K> {
+impl<K: DirectKvService> Dispatcher<K> {
     /// Admits and starts a request. `json` is the gateway endpoint and the client's HTTP version, if the request came as JSON.
     fn dispatch(
         &self,
@@ -120,13 +120,13 @@ impl<K: KeysService> Dispatcher<K> {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
         let (open, from) = client.open(method, request.headers());
-        let known = self.identify(&mut request, method, client, from);
-        let is_call = is_grpc(&request);
+        let identified = self.identify(&mut request, method, client, from);
+        let is_grpc_call = is_grpc(&request);
         let (call, resolved) = self.begin(&mut request, method, &open);
-        let timeout = convert::timeout(request.headers()).filter(|_| is_call);
+        let timeout = convert::timeout(request.headers()).filter(|_| is_grpc_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
         // A data call with a single request is charged to its group. A request for an HTTP page is charged like a failed call.
-        let outcome = match is_call {
+        let outcome = match is_grpc_call {
             true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
             true => Outcome::Served,
             false => Outcome::Failed,
@@ -134,10 +134,12 @@ impl<K: KeysService> Dispatcher<K> {
         let client_retries =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
         let may_retry = client_retries && method.kind != Kind::Recipe; // a lock or an election may have entered its queue
-        let is_keys = is_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
-        let keys = self.keys.as_ref();
-        let keys = keys.filter(|_| is_keys && !request_body::is_compressed(&request));
-        let admitted = known.and_then(|()| {
+        let is_unary_kv_call =
+            is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
+        let kv_service = self.kv_service.as_ref();
+        let kv_service =
+            kv_service.filter(|_| is_unary_kv_call && !request_body::is_compressed(&request));
+        let admitted = identified.and_then(|()| {
             let target = self.target(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
                 Some((endpoint, version)) => {
@@ -151,16 +153,16 @@ impl<K: KeysService> Dispatcher<K> {
         let is_refused = self.failed.get() != 0 && client_retries && !is_forwarded;
         let for_router = |request| RequestBody::for_router(request, &client.batches);
         let serve = |request| -> BoxFuture<_, _> {
-            if let Some(keys) = keys {
-                return keys.clone().call(request);
+            if let Some(kv_service) = kv_service {
+                return kv_service.clone().call(request);
             }
             let reply = self.others.clone().call(for_router(request));
             Box::pin(async { reply.await.map(|response| response.map(Body::new)) })
         };
         let reply: BoxFuture<_, _> = match admitted {
             Ok((request, Target::Local)) => serve(request),
-            Ok((request, Target::Hosted(forwarder, group))) => {
-                hosted(serve(request), forwarder, group, method)
+            Ok((request, Target::LocalForPeer(forwarder, group))) => {
+                serve_until_abandoned(serve(request), forwarder, group, method)
             }
             Ok((request, Target::Forward(forwarder, destination))) => {
                 let (call, chain) = (
@@ -184,11 +186,11 @@ impl<K: KeysService> Dispatcher<K> {
                 })
             }
             Ok((request, Target::Refuse(status))) => {
-                refused(request, method, Arc::clone(&open), status)
+                drain_and_refuse(request, method, Arc::clone(&open), status)
             }
             Err(status) => {
                 let mut refusal = status.into_http();
-                if !is_call {
+                if !is_grpc_call {
                     *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
                 }
                 Box::pin(async { Ok(refusal) })
@@ -198,7 +200,7 @@ impl<K: KeysService> Dispatcher<K> {
         let reply = if client.is_tunnel {
             reply
         } else {
-            self.after_opening(method, reply)
+            self.delay_until_started(method, reply)
         };
         let deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         ResponseFuture {
@@ -215,9 +217,9 @@ impl<K: KeysService> Dispatcher<K> {
     }
 
     /// Delays a call to etcd's API until the node has finished starting, if it runs as an etcd member.
-    fn after_opening(&self, method: Method, reply: Reply) -> Reply {
+    fn delay_until_started(&self, method: Method, reply: Reply) -> Reply {
         let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
-        match forwarder.and_then(|forwarder| forwarder.opening()) {
+        match forwarder.and_then(|forwarder| forwarder.startup_wait()) {
             Some(opened) => Box::pin(async {
                 opened.await;
                 reply.await
@@ -250,11 +252,11 @@ impl<K: KeysService> Dispatcher<K> {
         client: &Client<K>,
         from: SocketAddr,
     ) -> Result<(), Status> {
-        let known = client.principal.identify(request);
-        if known.is_err() || method.kind != Kind::Keys {
+        let identified = client.principal.identify(request);
+        if identified.is_err() || method.kind != Kind::Keys {
             request.extensions_mut().insert(from); // for the audit
         }
-        known.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
+        identified.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
         if let Some(group) = client.group {
             request.extensions_mut().insert(PortGroup(group));
         }
@@ -277,7 +279,7 @@ impl<K: KeysService> Dispatcher<K> {
         if client.is_tunnel {
             return match forwarder.admit(request, method) {
                 Ok(None) => Target::Local,
-                Ok(Some(group)) => Target::Hosted(Arc::clone(forwarder), group),
+                Ok(Some(group)) => Target::LocalForPeer(Arc::clone(forwarder), group),
                 Err(status) => Target::Refuse(status),
             };
         }
@@ -302,7 +304,7 @@ impl<K: KeysService> Dispatcher<K> {
 enum Target {
     Local,
     /// On this node, for a peer that forwarded the call and can try other members.
-    Hosted(Arc<Forwarder>, GroupId),
+    LocalForPeer(Arc<Forwarder>, GroupId),
     Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
     Refuse(Status),
 }
@@ -370,7 +372,7 @@ impl Future for ResponseFuture {
             None => response,
         };
         if let Some(open) = self.open.take() {
-            open.settle(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
+            open.set_outcome(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
             response = open.follow(response);
         }
         Poll::Ready(Ok(response))
@@ -412,7 +414,7 @@ impl<K> Client<K> {
 
 type Responding = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
 
-impl<K: KeysService> hyper::service::Service<Request<Incoming>> for Client<K> {
+impl<K: DirectKvService> hyper::service::Service<Request<Incoming>> for Client<K> {
     type Response = Response<Body>;
     type Error = h2::Error;
     type Future = future::MapOk<Responding, fn(Response<Body>) -> Response<Body>>;
@@ -422,12 +424,12 @@ impl<K: KeysService> hyper::service::Service<Request<Incoming>> for Client<K> {
     }
 }
 
-impl<K: KeysService> Client<K> {
+impl<K: DirectKvService> Client<K> {
     /// Passes a request to the service for peers, to the JSON gateway, or directly to the dispatcher.
     fn respond(&self, mut request: Request<Incoming>) -> Responding {
-        let peers = self.dispatcher.forwarder.as_ref();
+        let forwarder = self.dispatcher.forwarder.as_ref();
         if let Some(forwarder) =
-            peers.filter(|_| self.is_tunnel && methods::is_peer_call(request.uri().path()))
+            forwarder.filter(|_| self.is_tunnel && methods::is_peer_call(request.uri().path()))
         {
             let reply = forwarder.peer_service.clone().call(request);
             return future::Either::Right(Box::pin(async {
@@ -436,7 +438,7 @@ impl<K: KeysService> Client<K> {
             }));
         }
         let version = request.version();
-        let endpoint = if self.protocols.refuse(&request) {
+        let endpoint = if self.protocols.excludes(&request) {
             Some(Err(Status::not_found("Not Found")))
         } else {
             gateway::translate(&mut request)
@@ -488,22 +490,22 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     [builder, for_tunnels]
 }
 
-/// Accepts connections until `until` completes, and returns when all of them have ended.
-pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
+/// Accepts connections until `shutdown` completes, and returns when all of them have ended.
+pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     mut port: Listener,
     dispatcher: Dispatcher<K>,
-    until: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()>,
 ) {
     let limits = dispatcher.admission.limits;
     let [builder, for_tunnels] = builders(limits.concurrent_streams);
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
-    let mut until = pin!(until);
+    let mut shutdown = pin!(shutdown);
     let mut clients = JoinSet::new(); // aborting this task aborts all connections
     loop {
         let (mut connection, slot) = tokio::select! {
-            () = &mut until => break,
+            () = &mut shutdown => break,
             Some(_) = clients.join_next() => continue,
             (connection, slot) = port.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
@@ -540,47 +542,47 @@ pub(crate) async fn serve<K: KeysService + Send + Sync + 'static>(
             .zip(connection.certificate.as_ref()))
         .and_then(|(forwarder, certificate)| forwarder.revocation(certificate));
         let revocation = future::OptionFuture::from(revocation.map(Box::pin));
-        let monitored =
+        let monitor =
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
         // Combines the connection's small writes.
         let (connection, cork) = Corked::pair(connection);
         // Box these futures. An async block would store each of them twice for the whole connection: as captured, and as pinned.
-        let served = builder.serve_connection(TokioIo::new(connection), client);
-        let mut served = Box::pin(served.into_owned());
-        let (certificate_invalid, access_lost, monitored) = (
+        let http_connection = builder.serve_connection(TokioIo::new(connection), client);
+        let mut http_connection = Box::pin(http_connection.into_owned());
+        let (certificate_invalid, access_lost, monitor) = (
             Box::pin(certificate_invalid),
             Box::pin(access_lost),
-            Box::pin(monitored),
+            Box::pin(monitor),
         );
         // `Ok(None)` means that the node is stopping. `when_woken` polls these rare events only when one of them has fired.
-        let ending = when_woken(async move {
+        let close_signal = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Err("its certificate has expired, or is revoked"),
                 () = closed => Err("its port no longer serves its group"),
                 () = access_lost => Err("it has no name, or has lost a right"),
                 Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked"),
-                close_reason = monitored, if !is_tunnel => Ok(Some(close_reason)),
+                close_reason = monitor, if !is_tunnel => Ok(Some(close_reason)),
                 _ = stopping.changed() => Ok(None),
             }
         });
         let serving = async move {
             let _slot = slot;
             let ended = tokio::select! {
-                ended = served.as_mut() => ended,
-                ending = ending => match ending {
+                ended = http_connection.as_mut() => ended,
+                close_signal = close_signal => match close_signal {
                     Err(reason) => Err(reason.into()),
                     Ok(Some(close_reason)) => {
                         if close_reason == CloseReason::Idle {
-                            served.as_mut().graceful_shutdown();
-                            drop(tokio::time::timeout(limits.timeout, served).await);
+                            http_connection.as_mut().graceful_shutdown();
+                            drop(tokio::time::timeout(limits.timeout, http_connection).await);
                         }
                         Err(close_reason.into())
                     }
                     Ok(None) => {
-                        served.as_mut().graceful_shutdown();
-                        served.await
+                        http_connection.as_mut().graceful_shutdown();
+                        http_connection.await
                     }
                 }
             };

@@ -47,8 +47,8 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Status};
 
 pub(crate) use self::envelope::{Credentials, client_address};
-use self::offer::{Offer, Offered};
-use self::relay::{Refusal, Upload};
+use self::offer::{Offer, OfferOutcome};
+use self::relay::{Upload, UploadError};
 pub(crate) use self::route::Protocol;
 pub(crate) use self::starting::decline_calls;
 use crate::access::certificate::ClientCertificate;
@@ -88,7 +88,7 @@ pub(crate) struct Forwarder {
     /// The cached members of all groups whose data is on other nodes, and the time of the listing. A listing visits every group.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
     /// The client certificate chains of recent calls from peers.
-    verified: Mutex<hosting::VerifiedChains>,
+    verified_chains: Mutex<hosting::VerifiedChains>,
 }
 
 /// The destination of a call that is not served locally.
@@ -126,7 +126,7 @@ impl Forwarder {
         Arc::new(Self {
             has_peer_tls: node.transport.certificate().is_some(),
             members_of_all_groups: Mutex::default(),
-            verified: Mutex::default(),
+            verified_chains: Mutex::default(),
             peer_service: agent.peer_service(),
             agent,
             node,
@@ -146,7 +146,10 @@ impl Forwarder {
         open: &OpenCall,
     ) -> Option<Arc<ResolvedCall>> {
         let gate = &self.node.gate;
-        let call = with_metadata(request, |head, known| gate.resolve(head, known, || {})).ok()?;
+        let call = with_metadata(request, |metadata, extensions| {
+            gate.resolve(metadata, extensions, || {})
+        })
+        .ok()?;
         if let Some(counts) = gate.counts(call.group) {
             open.group.get_or_init(|| counts);
         }
@@ -155,7 +158,7 @@ impl Forwarder {
     }
 
     /// Returns the future that calls to etcd's API must await first, if the node is an etcd member that has just started.
-    pub fn opening(&self) -> Option<impl Future<Output = ()> + use<>> {
+    pub fn startup_wait(&self) -> Option<impl Future<Output = ()> + use<>> {
         let gate = self
             .node
             .gate
@@ -179,45 +182,52 @@ impl Forwarder {
         self.node.gate.backend().fitness(group)
     }
 
-    /// Returns the response of the first node that accepts the call, or else that of `local`.
+    /// Returns the response of the first node that accepts the call, or else that of `local_router`.
     pub async fn forward(
         self: Arc<Self>,
         (request, call): (Request<Body>, Arc<OpenCall>),
         (target, protocol): (ForwardTarget, Protocol),
         client: Credentials,
-        mut local: Router,
+        mut local_router: Router,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
         head.extensions.remove::<Arc<ResolvedCall>>(); // each round resolves it again
-        let (method, refusal) = (Method::of(head.uri.path()), Refusal::default());
-        let upload = Upload::of(body, method, &call, &refusal).await?;
+        let (method, upload_error) = (Method::of(head.uri.path()), UploadError::default());
+        let upload = Upload::of(body, method, &call, &upload_error).await?;
         let mut offer = Offer::new(&self, (head, upload), method, client, &call);
-        let (mut target, mut is_confirmed) = (Some(target), false);
-        while let Some(present) = &target {
-            match present {
+        let (mut target, mut are_records_current) = (Some(target), false);
+        while let Some(current_target) = &target {
+            match current_target {
                 // The directory has no such group. Serve the call locally, which reports that error.
-                ForwardTarget::Unknown if is_confirmed => {
+                ForwardTarget::Unknown if are_records_current => {
                     self.check_all_recorded()?;
                     break;
                 }
                 ForwardTarget::Unknown => {
                     // Bring the local copy of the records up to date, and route again.
                     self.agent.confirm().await?;
-                    is_confirmed = true;
+                    are_records_current = true;
                 }
                 // The local replica has caught up meanwhile, so route again.
                 ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
                 ForwardTarget::Nodes(route) => match offer
                     .make(route)
                     .await
-                    .map_err(|status| refusal.or(status))?
+                    .map_err(|status| upload_error.or(status))?
                 {
-                    Offered::Taken(response) => {
-                        let payer = (&*self.node.gate.admission, route.id.unwrap_or(GroupId(0)));
-                        return relay::relay(response, (method, protocol), refusal, payer).await;
+                    OfferOutcome::Accepted(response) => {
+                        let charged_to =
+                            (&*self.node.gate.admission, route.id.unwrap_or(GroupId(0)));
+                        return relay::relay(
+                            response,
+                            (method, protocol),
+                            upload_error,
+                            charged_to,
+                        )
+                        .await;
                     }
-                    Offered::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
-                    Offered::Local => {
+                    OfferOutcome::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
+                    OfferOutcome::Local => {
                         self.check_stream(route, method)?;
                         break;
                     }
@@ -229,28 +239,28 @@ impl Forwarder {
         }
         // The node's log or store has failed.
         if self.node.host.metrics().fenced.get() != 0 {
-            return Err(marked(BackendError::Fenced.into(), ELSEWHERE));
+            return Err(with_flag(BackendError::Fenced.into(), ELSEWHERE));
         }
-        let Ok(response) = local.call(offer.into_request()).await;
+        let Ok(response) = local_router.call(offer.into_request()).await;
         Ok(response)
     }
 
     /// Waits briefly if the local replica is replaying its log. Returns whether it was replaying and has caught up.
     async fn wait_for_replay(&self, route: &Route) -> bool {
         let backend = self.node.gate.backend();
-        let is_near_end = |group: &GroupId| {
+        let is_replaying_with_leader = |group: &GroupId| {
             backend.has_leader(*group) && backend.obstacle(*group) == Some(Obstacle::Replaying)
         };
-        let Some(group) = route.id.filter(is_near_end) else {
+        let Some(group) = route.id.filter(is_replaying_with_leader) else {
             return false;
         };
         tokio::time::timeout(REPLAY_TIMEOUT, backend.catch_up(group)).await == Ok(Ok(()))
     }
 }
 
-/// Adds the header `mark` to a status, as a flag.
-fn marked(mut status: Status, mark: &'static str) -> Status {
+/// Adds the header `header_name` to a status, as a flag.
+fn with_flag(mut status: Status, header_name: &'static str) -> Status {
     let value = MetadataValue::from_static("1");
-    status.metadata_mut().insert(mark, value);
+    status.metadata_mut().insert(header_name, value);
     status
 }

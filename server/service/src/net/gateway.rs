@@ -99,29 +99,29 @@ impl Endpoint {
 
     /// Converts a JSON request body into gRPC messages. For a call with a single request, an empty body means `{}`.
     pub fn requests(&self, body: Incoming, version: Version, call: Arc<OpenCall>) -> Body {
-        let upload = Upload {
+        let reader = JsonRequestReader {
             body: Some(body),
             requests: Requests::new(self.method.input(), call.message_bytes()),
             needs_message: !self.method.is_client_streaming(),
             http1_bytes: (version < Version::HTTP_2).then_some(0),
             call,
         };
-        Body::new(StreamBody::new(try_unfold(upload, async |mut upload| {
-            let message = upload.next().await?;
-            Ok::<_, Status>(message.map(|message| (Frame::data(message), upload)))
+        Body::new(StreamBody::new(try_unfold(reader, async |mut reader| {
+            let message = reader.next().await?;
+            Ok::<_, Status>(message.map(|message| (Frame::data(message), reader)))
         })))
     }
 
     /// Converts a gRPC response into JSON. The head waits for the first message, so that an error gets the right HTTP status.
     pub async fn respond(&self, response: Response<Body>) -> Response<Body> {
         let is_stream = self.method.is_server_streaming();
-        let refusal = Status::from_header_map(response.headers());
+        let header_status = Status::from_header_map(response.headers());
         let (head, body) = response.into_parts();
-        let mut messages = Messages {
+        let mut messages = ResponseReader {
             body,
             rest: Bytes::new(),
         };
-        let first = match refusal {
+        let first = match header_status {
             Some(status) if status.code() != Code::Ok => Err(status),
             Some(_) | None => messages.next().await,
         };
@@ -147,7 +147,7 @@ impl Endpoint {
             ResponseWriter::new(self.method.output(), message),
             Arc::new(frames),
         );
-        let mut next = move || {
+        let mut next_piece = move || {
             let mut piece = String::new();
             writer.write(&mut piece, PIECE_BYTES)?;
             Ok::<_, Status>((
@@ -155,24 +155,24 @@ impl Endpoint {
                 writer.is_done(),
             ))
         };
-        let (first, is_done) = next()?;
+        let (first, is_done) = next_piece()?;
         if is_done {
             return Ok(Body::new(Full::new(first)));
         }
-        let rest = try_unfold(Some(next), async |next| {
-            let Some(mut next) = next else {
+        let rest = try_unfold(Some(next_piece), async |next_piece| {
+            let Some(mut next_piece) = next_piece else {
                 return Ok::<_, Status>(None);
             };
             tokio::task::consume_budget().await;
-            let (piece, is_done) = next()?;
-            Ok(Some((Frame::data(piece), (!is_done).then_some(next))))
+            let (piece, is_done) = next_piece()?;
+            Ok(Some((Frame::data(piece), (!is_done).then_some(next_piece))))
         });
         let first = once(std::future::ready(Ok(Frame::data(first))));
         Ok(Body::new(StreamBody::new(first.chain(rest))))
     }
 
     /// Converts a response stream. Each message is one line and one chunk, because some clients parse a chunk at a time.
-    fn stream(&self, first: Received, messages: Messages) -> Body {
+    fn stream(&self, first: Received, messages: ResponseReader) -> Body {
         let output = self.method.output();
         let line = move |Received { message, frames }| {
             let mut line = String::from(r#"{"result":"#);
@@ -197,7 +197,7 @@ impl Endpoint {
 }
 
 /// Reads gRPC messages from a JSON request body.
-struct Upload {
+struct JsonRequestReader {
     /// The body, or `None` once it has ended.
     body: Option<Incoming>,
     requests: Requests,
@@ -208,15 +208,15 @@ struct Upload {
     call: Arc<OpenCall>,
 }
 
-impl Upload {
+impl JsonRequestReader {
     /// Returns the next message with its gRPC prefix, or `None` at the end of the body.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut deadline = None;
         while let Some(body) = &mut self.body {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let message = self.requests.next_message();
-            let decoded = message.iter().flatten().map(Bytes::len).sum();
-            self.call.on_decoding(began.elapsed(), decoded);
+            let decoded_bytes = message.iter().flatten().map(Bytes::len).sum();
+            self.call.on_decoding(started_at.elapsed(), decoded_bytes);
             if let Some(message) = message? {
                 self.needs_message = false;
                 return Ok(Some(message));
@@ -225,7 +225,7 @@ impl Upload {
             let frame = if self.requests.end().is_ok() {
                 body.frame().await // a stream may be idle between two messages
             } else {
-                let deadline = *deadline.get_or_insert(began + MESSAGE_TIME);
+                let deadline = *deadline.get_or_insert(started_at + MESSAGE_TIME);
                 timeout_at(deadline.into(), body.frame())
                     .await
                     .map_err(|_| message_timeout())?
@@ -244,8 +244,8 @@ impl Upload {
                     .on_http1_body(*bytes..*bytes + data.len());
                 *bytes += data.len();
             }
-            let held = self.requests.feed(&data);
-            if !self.call.may_hold(held) {
+            let buffered_bytes = self.requests.feed(&data);
+            if !self.call.try_reserve_if_large(buffered_bytes) {
                 return Err(BackendError::Busy.into());
             }
         }
@@ -255,7 +255,7 @@ impl Upload {
 }
 
 /// Reads messages from the body of a gRPC response.
-struct Messages {
+struct ResponseReader {
     body: Body,
     /// The unread part of the last frame.
     rest: Bytes,
@@ -269,7 +269,7 @@ struct Received {
     frames: Vec<Bytes>,
 }
 
-impl Messages {
+impl ResponseReader {
     async fn next(&mut self) -> Result<Option<Received>, Status> {
         let Some(prefix) = self.take(PREFIX_BYTES).await? else {
             return Ok(None);

@@ -23,37 +23,37 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
     let backend = node.gate.backend();
     let (mut port_changes, mut records) =
         (node.host.machine().ports(), backend.records().changes());
-    let (mut open, mut tasks) = (
+    let (mut listeners, mut tasks) = (
         HashMap::<(GroupId, u16), AbortHandle>::new(),
         JoinSet::new(),
     );
     loop {
-        let wanted = backend.ports();
-        let mut groups = HashMap::<u16, usize>::new();
-        for port in wanted.values() {
-            *groups.entry(*port).or_default() += 1;
+        let wanted_ports = backend.ports();
+        let mut groups_per_port = HashMap::<u16, usize>::new();
+        for port in wanted_ports.values() {
+            *groups_per_port.entry(*port).or_default() += 1;
         }
         // A port that two groups claim stays closed, because its clients could reach the wrong group.
         let should_listen = |&(group, port): &(GroupId, u16)| {
-            wanted.get(&group) == Some(&port) && groups[&port] == 1
+            wanted_ports.get(&group) == Some(&port) && groups_per_port[&port] == 1
         };
-        for (_, task) in open.extract_if(|key, _| !should_listen(key)) {
+        for (_, task) in listeners.extract_if(|key, _| !should_listen(key)) {
             task.abort();
         }
         // Wait until the aborted tasks have closed their ports.
-        while tasks.len() > open.len() {
+        while tasks.len() > listeners.len() {
             tasks.join_next().await;
         }
         // The address at which each port is served, or the reason why it is not.
         let mut states = BTreeMap::new();
-        for (&group, &port) in &wanted {
+        for (&group, &port) in &wanted_ports {
             let opening = async {
                 if !should_listen(&(group, port)) {
                     return Err(format!("another group on this node has port {port} too"));
                 }
                 // The group's port plus this node's `--group-port-offset`.
-                let shifted = backend.shifted_port(port)?;
-                if let Entry::Vacant(vacant) = open.entry((group, port)) {
+                let local_port = backend.shifted_port(port)?;
+                if let Entry::Vacant(vacant) = listeners.entry((group, port)) {
                     let options = ListenOptions::of_group(group);
                     let accepting = extra_listeners
                         .clone()
@@ -65,7 +65,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
                     .to_owned();
                 Ok(PeerAddress {
                     host,
-                    port: shifted,
+                    port: local_port,
                 }
                 .to_string())
             };

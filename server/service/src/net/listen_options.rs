@@ -37,7 +37,7 @@ pub(crate) struct Protocols {
 
 impl Protocols {
     /// Returns whether the address does not serve this kind of request.
-    pub fn refuse<B>(self, request: &Request<B>) -> bool {
+    pub fn excludes<B>(self, request: &Request<B>) -> bool {
         let is_json = || gateway::endpoint_path(request).is_some();
         let is_page = || request.method().is_safe() && !is_grpc(request);
         (self.lacks_gateway && is_json()) || (self.is_http_only && !is_json() && !is_page())
@@ -55,7 +55,7 @@ pub(crate) struct ListenOptions {
     pub detects_tls: bool,
     pub protocols: Protocols,
     /// A channel whose sender is dropped when the address stops being served.
-    open: Option<watch::Receiver<()>>,
+    serving_signal: Option<watch::Receiver<()>>,
 }
 
 impl ListenOptions {
@@ -69,9 +69,9 @@ impl ListenOptions {
     /// Sets `is_plain` from a connection's first byte, if the address accepts both TLS and plaintext.
     pub async fn detect_scheme(&mut self, stream: &TcpStream) -> std::io::Result<()> {
         if self.detects_tls {
-            let mut first = [0];
-            stream.peek(&mut first).await?;
-            self.is_plain = first != [TLS_HANDSHAKE];
+            let mut first_byte = [0];
+            stream.peek(&mut first_byte).await?;
+            self.is_plain = first_byte != [TLS_HANDSHAKE];
         }
         Ok(())
     }
@@ -79,10 +79,10 @@ impl ListenOptions {
     /// Completes when the address stops serving its group. Its connections must then end, because another group may
     /// take the port.
     pub fn closed(&self) -> impl Future<Output = ()> + use<> {
-        let open = self.open.clone().filter(|_| self.group.is_some());
+        let serving_signal = self.serving_signal.clone().filter(|_| self.group.is_some());
         async {
-            match open {
-                Some(mut open) => drop(open.changed().await),
+            match serving_signal {
+                Some(mut serving_signal) => drop(serving_signal.changed().await),
                 None => std::future::pending().await,
             }
         }
@@ -102,7 +102,7 @@ impl ExtraListeners {
     pub async fn accept(self, listener: impl Into<Bound>, mut options: ListenOptions) {
         let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
-        options.open = Some(serving.subscribe());
+        options.serving_signal = Some(serving.subscribe());
         let incoming = listener.into();
         while self
             .0

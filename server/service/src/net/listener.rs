@@ -49,7 +49,7 @@ pub(crate) struct Listener {
     /// The options of the address of `incoming`.
     pub options: ListenOptions,
     /// The connections of additional listen addresses. They share all limits.
-    others: (ExtraListeners, mpsc::Receiver<(Accepted, ListenOptions)>),
+    extra: (ExtraListeners, mpsc::Receiver<(Accepted, ListenOptions)>),
     certificates: Option<Certificates>,
     connection_rate: ConnectionRate,
     handshakes: JoinSet<io::Result<Connection>>,
@@ -72,7 +72,7 @@ pub(crate) struct Connection {
     pub is_tunnel: bool,
     is_http2: bool,
     /// Bytes that were read from the stream and not passed on yet.
-    head: Bytes,
+    buffered: Bytes,
     stream: Box<dyn Io>,
     /// Delays reads while the client sends too many frames.
     meter: Option<FrameLimiter>,
@@ -104,7 +104,7 @@ impl Connection {
             chain: Arc::default(),
             is_tunnel: false,
             is_http2: true,
-            head: Bytes::new(),
+            buffered: Bytes::new(),
             stream,
             meter: None,
             pace: None,
@@ -132,32 +132,32 @@ impl Connection {
         if self.is_http2 {
             self.pace = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
             self.escaper = Some(Escaper::new(PREFACE.len()));
-            let head = std::mem::take(&mut self.head);
-            self.escape(&head);
+            let buffered = std::mem::take(&mut self.buffered);
+            self.escape(&buffered);
         }
     }
 
-    /// Passes `bytes` through the escaper into `head`, which must be empty.
+    /// Passes `bytes` through the escaper into `buffered`, which must be empty.
     fn escape(&mut self, bytes: &[u8]) {
         if let Some(escaper) = &mut self.escaper {
-            self.head = escaper.feed(bytes);
+            self.buffered = escaper.feed(bytes);
         }
         self.escaper.take_if(|escaper| escaper.is_done());
     }
 
-    /// Reads from `head`, or else from the stream.
+    /// Reads from `buffered`, or else from the stream.
     fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        while self.head.is_empty() {
+        let start = buf.filled().len();
+        while self.buffered.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
-            if self.escaper.is_none() || buf.filled().len() == before {
+            if self.escaper.is_none() || buf.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
-            self.escape(&buf.filled()[before..]);
-            buf.set_filled(before);
+            self.escape(&buf.filled()[start..]);
+            buf.set_filled(start);
         }
-        let length = self.head.len().min(buf.remaining());
-        buf.put_slice(&self.head.split_to(length));
+        let length = self.buffered.len().min(buf.remaining());
+        buf.put_slice(&self.buffered.split_to(length));
         Poll::Ready(Ok(()))
     }
 }
@@ -170,12 +170,12 @@ impl Listener {
         files: usize,
         connection_rate: ConnectionRate,
     ) -> Self {
-        let (sender, others) = mpsc::channel(1);
+        let (sender, extra) = mpsc::channel(1);
         let slots = ConnectionSlots::new(files);
         Self {
             incoming: listener.into(),
             options: ListenOptions::default(),
-            others: (ExtraListeners(sender, slots.budget()), others),
+            extra: (ExtraListeners(sender, slots.budget()), extra),
             certificates,
             connection_rate,
             handshakes: JoinSet::new(),
@@ -186,7 +186,7 @@ impl Listener {
     }
 
     pub fn extra_listeners(&self) -> ExtraListeners {
-        self.others.0.clone()
+        self.extra.0.clone()
     }
 
     /// Returns the next admitted connection, with its slot. This method is cancel safe.
@@ -195,7 +195,7 @@ impl Listener {
             let finished = tokio::select! {
                 biased;
                 Some(finished) = self.handshakes.join_next() => finished,
-                Some((stream, options)) = self.others.1.recv() => {
+                Some((stream, options)) = self.extra.1.recv() => {
                     self.begin_handshake(stream, options);
                     continue;
                 }
@@ -221,12 +221,12 @@ impl Listener {
             .certificate
             .as_ref()
             .map(ClientCertificate::valid_for);
-        let (shown, chain) = (
+        let (certificate_check, chain) = (
             self.certificates.clone().zip(valid_for),
             connection.chain.to_vec(),
         );
         async move {
-            match shown {
+            match certificate_check {
                 Some((certificates, valid_for)) => {
                     drop(timeout(valid_for, certificates.revoked(chain)).await);
                 }
@@ -236,19 +236,19 @@ impl Listener {
     }
 
     fn begin_handshake(&mut self, (stream, from): Accepted, mut options: ListenOptions) {
-        let mut slot = self.slots.handshakes.admit(from.ip());
+        let mut pending_entry = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
         // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
-        let (paid, time) = (
+        let (rate_limit_wait, step_timeout) = (
             self.connection_rate.pay(holder(from.ip())),
             self.handshake_timeout,
         );
         let handshaking = async move {
-            let is_throttled = timeout(time, paid).await?;
-            timeout(time, options.detect_scheme(&stream)).await??;
+            let is_throttled = timeout(step_timeout, rate_limit_wait).await?;
+            timeout(step_timeout, options.detect_scheme(&stream)).await??;
             let (stream, tls) = (Box::new(stream), tls.filter(|_| !options.is_plain));
             let mut connection =
-                timeout(time, handshake(stream, from, tls, is_throttled)).await??;
+                timeout(step_timeout, handshake(stream, from, tls, is_throttled)).await??;
             if options.is_plain {
                 connection.certificate = Some(ClientCertificate::nameless());
             }
@@ -259,7 +259,7 @@ impl Listener {
             tokio::select! {
                 biased;
                 finished = handshaking => finished,
-                () = slot.lost() => Err(io::Error::other("newer connections have taken its place")),
+                () = pending_entry.lost() => Err(io::Error::other("newer connections have taken its place")),
             }
         });
     }
@@ -311,17 +311,17 @@ async fn handshake(
             (Box::new(stream), chain)
         }
     };
-    let mut head = BytesMut::with_capacity(PREFACE.len());
-    while head.len() < PREFACE.len() && PREFACE.starts_with(&head) {
-        if stream.read_buf(&mut head).await? == 0 {
+    let mut buffered = BytesMut::with_capacity(PREFACE.len());
+    while buffered.len() < PREFACE.len() && PREFACE.starts_with(&buffered) {
+        if stream.read_buf(&mut buffered).await? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
     }
     Ok(Connection {
-        certificate: chain.first().map(|own| ClientCertificate::read(own)),
+        certificate: chain.first().map(|leaf| ClientCertificate::read(leaf)),
         chain: chain.into(),
-        is_http2: head.starts_with(PREFACE),
-        head: head.freeze(),
+        is_http2: buffered.starts_with(PREFACE),
+        buffered: buffered.freeze(),
         is_throttled,
         ..Connection::new(from, stream)
     })
@@ -339,18 +339,18 @@ impl AsyncRead for Connection {
         if let Some(pace) = &self.pace {
             ready!(pace.poll_ready(cx));
         }
-        let before = buf.filled().len();
+        let start = buf.filled().len();
         ready!(self.poll_fill(cx, buf))?;
         if let Some(pace) = &mut self.pace {
-            let end = before + pace.admit(&buf.filled()[before..]);
+            let end = start + pace.admit(&buf.filled()[start..]);
             // Keep the bytes beyond this batch for the next read.
             if end < buf.filled().len() {
-                self.head = [&buf.filled()[end..], &self.head].concat().into();
+                self.buffered = [&buf.filled()[end..], &self.buffered].concat().into();
                 buf.set_filled(end);
             }
         }
         if let Some(meter) = &mut self.meter {
-            meter.count(&buf.filled()[before..]);
+            meter.count(&buf.filled()[start..]);
         }
         Poll::Ready(Ok(()))
     }

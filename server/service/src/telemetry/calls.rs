@@ -73,7 +73,7 @@ impl CallMetrics {
             method,
             is_stream,
             counts,
-            begun: Instant::now(),
+            started_at: Instant::now(),
             code: Code::Cancelled,
         })
     }
@@ -85,7 +85,7 @@ pub struct Call {
     is_stream: bool,
     /// The counters of the node, and those of the call's group.
     counts: [Option<Arc<CallCounts>>; 2],
-    begun: Instant,
+    started_at: Instant,
     /// The status code that is counted when the call is dropped.
     code: Code,
 }
@@ -111,7 +111,7 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let time = (!self.is_stream).then(|| self.begun.elapsed());
+        let time = (!self.is_stream).then(|| self.started_at.elapsed());
         for counts in self.counts.iter().flatten() {
             counts.on_end(&self.method, self.code, time);
         }

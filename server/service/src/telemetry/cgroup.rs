@@ -110,19 +110,23 @@ pub(crate) struct MemoryLimit {
 
 impl MemoryLimit {
     pub fn read() -> Self {
-        Self::below(Path::new("/"))
+        Self::read_under(Path::new("/"))
     }
 
     /// Reads the limits from the file system at `root`, which tests replace.
-    fn below(root: &Path) -> Self {
-        let machine = kibibytes_in(&root.join("proc/meminfo"), "MemTotal:");
+    fn read_under(root: &Path) -> Self {
+        let machine_bytes = kibibytes_in(&root.join("proc/meminfo"), "MemTotal:");
         let limited: Vec<_> = cgroups(root, "memory")
             .into_iter()
             .filter_map(|cgroup| cgroup.memory_limit().map(|limit| (cgroup, limit)))
-            .filter(|(_, limit)| machine.is_none_or(|machine| *limit < machine))
+            .filter(|(_, limit)| machine_bytes.is_none_or(|machine_bytes| *limit < machine_bytes))
             .collect();
         Self {
-            bytes: limited.iter().map(|(_, limit)| *limit).min().or(machine),
+            bytes: limited
+                .iter()
+                .map(|(_, limit)| *limit)
+                .min()
+                .or(machine_bytes),
             limited,
             process_status: root.join("proc/self/status"),
         }
@@ -133,11 +137,14 @@ impl MemoryLimit {
     /// Programs outside the limited cgroups are ignored, because some caches, such as that of ZFS, appear as used
     /// but shrink on demand.
     pub fn available_bytes(&self) -> u64 {
-        let own = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
+        let process_bytes = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
         self.limited
             .iter()
             .filter_map(|(cgroup, limit)| Some(limit.saturating_sub(cgroup.unreclaimable_bytes()?)))
-            .fold(self.bytes.unwrap_or(u64::MAX).saturating_sub(own), u64::min)
+            .fold(
+                self.bytes.unwrap_or(u64::MAX).saturating_sub(process_bytes),
+                u64::min,
+            )
     }
 }
 
@@ -151,11 +158,11 @@ pub(crate) struct CpuLimit {
 
 impl CpuLimit {
     pub fn read() -> Self {
-        Self::below(Path::new("/"))
+        Self::read_under(Path::new("/"))
     }
 
     /// Reads the quotas from the file system at `root`, which tests replace.
-    fn below(root: &Path) -> Self {
+    fn read_under(root: &Path) -> Self {
         let mut limited = cgroups(root, "cpu");
         limited.retain(|cgroup| cgroup.cores().is_some());
         let quotas = limited.iter().filter_map(Cgroup::cores);
@@ -224,7 +231,7 @@ mod tests {
             ("memory/old/memory.stat", of_v1, 4000, 2500),
         ] {
             write(&root.path().join("sys/fs/cgroup"), file, text);
-            let found = MemoryLimit::below(root.path());
+            let found = MemoryLimit::read_under(root.path());
             assert_eq!(
                 (found.bytes, found.available_bytes()),
                 (Some(limit), available),
@@ -246,12 +253,14 @@ mod tests {
         ] {
             write(&root.path().join("sys/fs/cgroup"), file, text);
             assert_eq!(
-                CpuLimit::below(root.path()).cores.to_string(),
+                CpuLimit::read_under(root.path()).cores.to_string(),
                 cores,
                 "{file}"
             );
         }
-        let periods: Vec<_> = CpuLimit::below(root.path()).throttled_periods().collect();
+        let periods: Vec<_> = CpuLimit::read_under(root.path())
+            .throttled_periods()
+            .collect();
         assert_eq!(periods, [(0, 0), (4, 9)]);
     }
 }

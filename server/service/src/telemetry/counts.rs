@@ -97,7 +97,7 @@ impl CallCounts {
     /// Returns how many calls of a method have started, and how many have ended.
     pub fn started_and_ended(&self, method: &str) -> (u64, u64) {
         let all = self.0.lock();
-        let found = all.iter().find(|(known, _)| known.method == method);
+        let found = all.iter().find(|(labels, _)| labels.method == method);
         found.map_or((0, 0), |(_, counts)| {
             (counts.started, counts.handled.iter().sum())
         })
@@ -106,12 +106,12 @@ impl CallCounts {
     fn update(&self, method: &Arc<MethodLabels>, update: impl FnOnce(&mut MethodCounts)) {
         let mut all = self.0.lock();
         let known = all.iter().position(|(known, _)| Arc::ptr_eq(known, method));
-        let at = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             all.reserve_exact(1);
             all.push((Arc::clone(method), MethodCounts::default()));
             all.len() - 1
         });
-        update(&mut all[at].1);
+        update(&mut all[index].1);
     }
 
     pub(super) fn on_start(&self, method: &Arc<MethodLabels>) {
@@ -123,7 +123,8 @@ impl CallCounts {
         self.update(method, |counts| {
             counts.handled[code as usize] += 1;
             if let Some(seconds) = time.map(|time| time.as_secs_f64()) {
-                counts.buckets[BUCKET_SECONDS.partition_point(|end| *end < seconds)] += 1;
+                counts.buckets
+                    [BUCKET_SECONDS.partition_point(|upper_bound| *upper_bound < seconds)] += 1;
                 counts.seconds += seconds;
             }
         });

@@ -23,7 +23,7 @@ const QUEUE_BYTES: usize = 1 << 20;
 /// The longest wait for a blocked output before an exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-static OF_PROCESS: OnceLock<LogQueue> = OnceLock::new();
+static PROCESS_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 /// The writer for a `tracing` layer.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub struct LogQueue {
 /// The counters for one kind of line.
 #[derive(Default)]
 struct LineCounters {
-    waiting_bytes: AtomicUsize,
+    queued_bytes: AtomicUsize,
     dropped: Counter,
     /// The dropped lines that no warning has reported yet.
     unreported: AtomicU64,
@@ -53,7 +53,7 @@ impl LogQueue {
     /// Starts the queue of this process. A second call fails.
     pub fn start(output: impl for<'a> MakeWriter<'a> + Send + 'static) -> io::Result<Self> {
         let queue = Self::spawn(output)?;
-        match OF_PROCESS.set(queue.clone()) {
+        match PROCESS_QUEUE.set(queue.clone()) {
             Ok(()) => Ok(queue),
             Err(_) => Err(io::ErrorKind::AlreadyExists.into()),
         }
@@ -61,11 +61,11 @@ impl LogQueue {
 
     /// Returns the queue of this process, if it was started.
     pub fn of_process() -> Option<&'static Self> {
-        OF_PROCESS.get()
+        PROCESS_QUEUE.get()
     }
 
     fn spawn(output: impl for<'a> MakeWriter<'a> + Send + 'static) -> io::Result<Self> {
-        let (jobs, waiting) = mpsc::channel();
+        let (jobs, job_receiver) = mpsc::channel();
         let queue = Self {
             jobs,
             ordinary: Arc::default(),
@@ -75,7 +75,7 @@ impl LogQueue {
         let audit = Arc::clone(&queue.audit);
         thread::Builder::new()
             .name("log-lines".to_owned())
-            .spawn(move || write_lines(waiting, &output, &ordinary, &audit))?;
+            .spawn(move || write_lines(job_receiver, &output, &ordinary, &audit))?;
         Ok(queue)
     }
 
@@ -91,9 +91,9 @@ impl LogQueue {
 
     fn flush_within(&self, timeout: Duration) {
         // The job drops the sender, which ends the wait.
-        let (reached, waiting) = mpsc::channel::<()>();
-        self.defer(move || drop(reached));
-        waiting.recv_timeout(timeout).ok(); // a blocked output cannot be reported
+        let (done_sender, done_receiver) = mpsc::channel::<()>();
+        self.defer(move || drop(done_sender));
+        done_receiver.recv_timeout(timeout).ok(); // a blocked output cannot be reported
     }
 
     fn send(&self, job: Job) {
@@ -132,7 +132,7 @@ fn write_lines(
             Job::Call(call) => call(),
             Job::Line(line, counters) => {
                 let written = output.make_writer().write_all(&line);
-                counters.waiting_bytes.fetch_sub(line.len(), Relaxed);
+                counters.queued_bytes.fetch_sub(line.len(), Relaxed);
                 match written {
                     Ok(()) => report_drops(ordinary, audit),
                     Err(_) => counters.on_dropped(),
@@ -145,7 +145,7 @@ fn write_lines(
 /// Logs a warning about dropped lines. The warning goes through the queue too, so it is postponed while the queue
 /// is over half full.
 fn report_drops(ordinary: &LineCounters, audit: &LineCounters) {
-    if ordinary.waiting_bytes.load(Relaxed) > QUEUE_BYTES / 2 {
+    if ordinary.queued_bytes.load(Relaxed) > QUEUE_BYTES / 2 {
         return;
     }
     let lines = ordinary.unreported.swap(0, Relaxed);
@@ -167,9 +167,9 @@ pub struct LineWriter<'a> {
 
 impl Write for LineWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let waiting = &self.counters.waiting_bytes;
-        if waiting.load(Relaxed) < QUEUE_BYTES {
-            waiting.fetch_add(line.len(), Relaxed);
+        let queued = &self.counters.queued_bytes;
+        if queued.load(Relaxed) < QUEUE_BYTES {
+            queued.fetch_add(line.len(), Relaxed);
             let job = Job::Line(line.to_vec(), Arc::clone(self.counters));
             self.queue.send(job);
         } else {
@@ -236,7 +236,7 @@ mod tests {
         let kept: String = (0..fitting).map(line).collect();
         let rest = written.strip_prefix(&kept).expect("the order stays");
         assert!(rest.contains("an operator's call"), "{rest}");
-        assert_eq!(queue.ordinary.waiting_bytes.load(Relaxed), 0);
+        assert_eq!(queue.ordinary.queued_bytes.load(Relaxed), 0);
         assert_eq!(queue.ordinary.unreported.load(Relaxed), 0);
         Ok(())
     }

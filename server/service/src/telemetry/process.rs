@@ -31,15 +31,19 @@ pub(crate) fn virtual_bytes() -> Option<u64> {
 /// Returns the start time of this process, in seconds since 1970.
 pub(crate) fn start_seconds() -> Option<u64> {
     const TICKS_PER_SECOND: u64 = 100; // USER_HZ
-    let (machine, own) = (
+    let (system_stat, process_stat) = (
         read_to_string("/proc/stat").ok()?,
         read_to_string("/proc/self/stat").ok()?,
     );
-    let boot = machine
+    let boot_seconds = system_stat
         .lines()
         .find_map(|line| line.strip_prefix("btime "))?;
-    let ticks = own.rsplit_once(')')?.1.split_whitespace().nth(19)?; // field 22; the program's name is field 2
-    Some(boot.parse::<u64>().ok()? + ticks.parse::<u64>().ok()? / TICKS_PER_SECOND)
+    let ticks = process_stat
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(19)?; // field 22; the program's name is field 2
+    Some(boot_seconds.parse::<u64>().ok()? + ticks.parse::<u64>().ok()? / TICKS_PER_SECOND)
 }
 
 /// Returns the machine's memory, or the lowest limit of this process's cgroup and its parents.

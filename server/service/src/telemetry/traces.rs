@@ -46,7 +46,7 @@ struct Recent {
     /// The slow requests with their end times, the newest first.
     slow: VecDeque<(Instant, SlowRequest)>,
     /// The number of entries at the front of `slow` that have not been exported yet.
-    new: usize,
+    unexported_count: usize,
 }
 
 /// The counts and latencies of the requests that succeeded during an interval.
@@ -104,11 +104,11 @@ impl Traces {
             return;
         }
         self.slow.inc();
-        let mut newest = recent
+        let mut within_period = recent
             .slow
             .iter()
             .take_while(|(at, _)| end - *at < GROUP_PERIOD);
-        if newest.any(|(_, request)| request.group_id == group.0) {
+        if within_period.any(|(_, request)| request.group_id == group.0) {
             return;
         }
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -128,7 +128,7 @@ impl Traces {
         };
         recent.slow.truncate(MAX_SLOW_REQUESTS - 1);
         recent.slow.push_front((end, request));
-        recent.new = MAX_SLOW_REQUESTS.min(recent.new + 1);
+        recent.unexported_count = MAX_SLOW_REQUESTS.min(recent.unexported_count + 1);
     }
 
     /// Returns the statistics since the previous call, and resets them.
@@ -144,7 +144,7 @@ impl Traces {
     /// Returns the slow requests that were recorded since the previous call.
     fn take_new(&self) -> Vec<SlowRequest> {
         let mut recent = self.recent.lock();
-        let count = std::mem::take(&mut recent.new);
+        let count = std::mem::take(&mut recent.unexported_count);
         recent.newest(count)
     }
 }

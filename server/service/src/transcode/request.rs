@@ -55,20 +55,20 @@ impl Requests {
     /// Returns the next message with its gRPC prefix, or `None` if it is not complete yet.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
         if self.scan.bytes == 0 {
-            let blank = self.buffer.len() - self.buffer.trim_ascii_start().len();
-            self.buffer.advance(blank);
+            let leading_whitespace = self.buffer.len() - self.buffer.trim_ascii_start().len();
+            self.buffer.advance(leading_whitespace);
             if self.buffer.first().is_some_and(|first| *first != b'{') {
                 return Err(invalid("it does not begin with {"));
             }
         }
-        let is_whole = self.scan.advance(&self.buffer)?;
+        let is_complete = self.scan.advance(&self.buffer)?;
         if self.scan.bytes > self.max_bytes {
             return Err(Status::resource_exhausted(format!(
                 "multiraft: the request has more than {} bytes of JSON",
                 self.max_bytes
             )));
         }
-        if !is_whole {
+        if !is_complete {
             return Ok(None);
         }
         let json = self.buffer.split_to(std::mem::take(&mut self.scan).bytes);

@@ -17,7 +17,7 @@ use tonic::Status;
 #[derive(Debug)]
 pub struct ResponseWriter {
     /// The stack of unfinished messages, with the innermost last.
-    open: Vec<Object>,
+    unfinished: Vec<Object>,
 }
 
 /// A message that is being written as a JSON object.
@@ -27,39 +27,39 @@ struct Object {
     /// The encoded fields that are not written yet.
     rest: Bytes,
     /// The field that was written last, and whether it is a list.
-    last: Option<(u32, bool)>,
+    last_field: Option<(u32, bool)>,
 }
 
 impl ResponseWriter {
     /// Creates a writer for an encoded message without its gRPC prefix.
     pub fn new(descriptor: MessageDescriptor, message: Bytes) -> Self {
         Self {
-            open: vec![Object::new(descriptor, message)],
+            unfinished: vec![Object::new(descriptor, message)],
         }
     }
 
     /// Whether the whole message was written.
     pub fn is_done(&self) -> bool {
-        self.open.is_empty()
+        self.unfinished.is_empty()
     }
 
     /// Appends fields until `out` has at least `bytes` bytes, or the message ends.
     pub fn write(&mut self, out: &mut String, bytes: usize) -> Result<(), Status> {
         while out.len() < bytes
-            && let Some(object) = self.open.last_mut()
+            && let Some(object) = self.unfinished.last_mut()
         {
             if object.rest.is_empty() {
-                out.push_str(match object.last {
+                out.push_str(match object.last_field {
                     None => "{}",
                     Some((_, true)) => "]}",
                     Some((_, false)) => "}",
                 });
-                self.open.pop();
+                self.unfinished.pop();
             } else {
-                let inner = object.write_field(out);
-                let inner = inner
+                let nested = object.write_field(out);
+                let nested = nested
                     .ok_or_else(|| Status::internal("multiraft: the response has no JSON form"));
-                self.open.extend(inner?.0);
+                self.unfinished.extend(nested?.0);
             }
         }
         Ok(())
@@ -74,7 +74,7 @@ impl Object {
         Self {
             descriptor,
             rest,
-            last: None,
+            last_field: None,
         }
     }
 
@@ -87,13 +87,14 @@ impl Object {
             return Some(Written(None));
         };
         let current = (number, field.is_list());
-        match self.last.replace(current) {
+        match self.last_field.replace(current) {
             // A further item of the same list.
-            Some(last @ (_, true)) if last == current => out.push(','),
-            last => {
-                let before = last.map_or("{", |(_, was_list)| if was_list { "]," } else { "," });
+            Some(last_field @ (_, true)) if last_field == current => out.push(','),
+            last_field => {
+                let separator =
+                    last_field.map_or("{", |(_, was_list)| if was_list { "]," } else { "," });
                 let opening = if field.is_list() { "[" } else { "" };
-                write!(out, "{before}\"{}\":{opening}", field.name()).ok()?;
+                write!(out, "{separator}\"{}\":{opening}", field.name()).ok()?;
             }
         }
         let kind = field.kind();
@@ -102,8 +103,8 @@ impl Object {
             return Some(Written(None));
         }
         let length = usize::try_from(decode_varint(&mut self.rest).ok()?).ok()?;
-        let is_whole = wire == WireType::LengthDelimited && length <= self.rest.len();
-        let mut value = is_whole.then(|| self.rest.split_to(length))?;
+        let is_complete = wire == WireType::LengthDelimited && length <= self.rest.len();
+        let mut value = is_complete.then(|| self.rest.split_to(length))?;
         match kind {
             Kind::Message(descriptor) => return Some(Written(Some(Self::new(descriptor, value)))),
             Kind::Bytes => {
@@ -128,16 +129,16 @@ impl Object {
 
 /// Writes a varint value as JSON. Returns `None` for a kind of field that etcd's API does not have.
 fn write_number(out: &mut String, kind: &Kind, number: u64) -> Option<()> {
-    let small = || i32::try_from(number.cast_signed()).ok();
+    let as_i32 = || i32::try_from(number.cast_signed()).ok();
     match kind {
         Kind::Int64 => write!(out, "\"{}\"", number.cast_signed()),
         Kind::Uint64 => write!(out, "\"{number}\""),
-        Kind::Int32 => write!(out, "{}", small()?),
+        Kind::Int32 => write!(out, "{}", as_i32()?),
         Kind::Uint32 => write!(out, "{number}"),
         Kind::Bool => write!(out, "{}", number != 0),
-        Kind::Enum(values) => match values.get_value(small()?) {
+        Kind::Enum(values) => match values.get_value(as_i32()?) {
             Some(value) => write!(out, "\"{}\"", value.name()),
-            None => write!(out, "{}", small()?),
+            None => write!(out, "{}", as_i32()?),
         },
         _ => return None,
     }

@@ -110,17 +110,25 @@ impl Memory {
 /// the kernel has memory. Otherwise: 1. large groups grow one after another; 2. they are all loaded again at once, and take all
 /// free memory; 3. an unrelated small group is stopped.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
-    let shared = memory.capacity_bytes() / 8;
-    let resident = groups.iter().filter(|it| it.resident_bytes > 0);
-    let equal_part = shared / resident.clone().count().max(1) as u64;
+    let exempt_pool_bytes = memory.capacity_bytes() / 8;
+    let resident = groups
+        .iter()
+        .filter(|footprint| footprint.resident_bytes > 0);
+    let equal_part = exempt_pool_bytes / resident.clone().count().max(1) as u64;
 
-    let largest = groups.iter().map(|it| it.loaded_bytes).max().unwrap_or(0);
+    let largest = groups
+        .iter()
+        .map(|footprint| footprint.loaded_bytes)
+        .max()
+        .unwrap_or(0);
     // An index is small if it has at most an eighth of the size of the largest one.
-    let small_index_bytes = shared.min(largest / 8);
-    let small_indexes = resident.filter(|it| it.loaded_bytes <= small_index_bytes);
-    let used: u64 = small_indexes.map(|it| it.resident_bytes).sum();
+    let small_index_bytes = exempt_pool_bytes.min(largest / 8);
+    let small_indexes = resident.filter(|footprint| footprint.loaded_bytes <= small_index_bytes);
+    let small_total_bytes: u64 = small_indexes
+        .map(|footprint| footprint.resident_bytes)
+        .sum();
     // The kernel counts as having memory while more than a sixteenth of the limit is available.
-    if used <= shared && memory.available_bytes > memory.limit_bytes / 16 {
+    if small_total_bytes <= exempt_pool_bytes && memory.available_bytes > memory.limit_bytes / 16 {
         equal_part.max(small_index_bytes)
     } else {
         equal_part
@@ -131,38 +139,42 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
 /// against other groups.
 ///
 /// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little each time it is loaded.
-pub(crate) fn decide(memory: Memory, groups: &[Footprint], before: &Verdict) -> Verdict {
+pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -> Verdict {
     let capacity = memory.capacity_bytes();
     // A stop or a warning ends only with this much additional free memory, so that it does not flap.
-    let hysteresis = |holds: bool| if holds { capacity / 32 } else { 0 };
+    let hysteresis = |is_in_effect: bool| if is_in_effect { capacity / 32 } else { 0 };
     let exempt_limit = exempt_bytes(memory, groups);
 
     // The directory, the group that holds the cluster's metadata, is never stopped.
-    let tenants = groups.iter().filter(|it| !is_directory(it.group.0));
+    let tenants = groups
+        .iter()
+        .filter(|footprint| !is_directory(footprint.group.0));
     let mut stops = Stops::new();
     // Groups that grew one after another may each fit alone, and fail only when their clients all return at once.
-    let all_bytes: u64 = groups.iter().map(|it| it.loaded_bytes).sum();
-    let mut is_low = all_bytes + hysteresis(before.warning.is_some()) > capacity;
+    let all_bytes: u64 = groups.iter().map(|footprint| footprint.loaded_bytes).sum();
+    let mut is_memory_low = all_bytes + hysteresis(previous.warning.is_some()) > capacity;
     for tenant in tenants.clone() {
-        let unloaded = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
-        if memory.index_bytes + unloaded <= memory.guaranteed_bytes() {
+        let unloaded_bytes = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
+        if memory.index_bytes + unloaded_bytes <= memory.guaranteed_bytes() {
             continue;
         }
-        let free_bytes = memory.headroom_bytes().saturating_sub(unloaded);
-        is_low |= free_bytes < capacity / 3 + hysteresis(before.warning.is_some());
-        let is_due = |stop: &Stop| {
-            let holds = before.stops.get(&tenant.group) >= Some(stop);
-            let free_bytes = free_bytes.saturating_sub(hysteresis(holds));
+        let free_bytes = memory.headroom_bytes().saturating_sub(unloaded_bytes);
+        is_memory_low |= free_bytes < capacity / 3 + hysteresis(previous.warning.is_some());
+        let applies = |stop: &Stop| {
+            let is_in_effect = previous.stops.get(&tenant.group) >= Some(stop);
+            let free_bytes = free_bytes.saturating_sub(hysteresis(is_in_effect));
             tenant.loaded_bytes > free_bytes.saturating_mul(stop.factor()).max(exempt_limit)
         };
-        if let Some(stop) = [Stop::All, Stop::Large].into_iter().find(is_due) {
+        if let Some(stop) = [Stop::All, Stop::Large].into_iter().find(applies) {
             stops.insert(tenant.group, stop);
         }
     }
-    let largest = tenants.max_by_key(|it| it.loaded_bytes);
+    let largest = tenants.max_by_key(|footprint| footprint.loaded_bytes);
     Verdict {
         stops,
-        warning: largest.filter(|_| is_low).map(|it| it.group),
+        warning: largest
+            .filter(|_| is_memory_low)
+            .map(|footprint| footprint.group),
     }
 }
 

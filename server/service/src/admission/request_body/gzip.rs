@@ -92,29 +92,31 @@ impl Messages {
                 self.check_size(decoder.get_ref(), compressed.len() + DECODER_BYTES)?;
                 tokio::task::yield_now().await;
             }
-            let (begin, before) = (Instant::now(), decoder.get_ref().len());
+            let (started_at, previous_length) = (Instant::now(), decoder.get_ref().len());
             let written = decoder.write(&rest[..rest.len().min(STEP_BYTES)]);
-            self.call
-                .on_decoding(begin.elapsed(), decoder.get_ref().len() - before);
+            self.call.on_decoding(
+                started_at.elapsed(),
+                decoder.get_ref().len() - previous_length,
+            );
             match written.map_err(|error| invalid(&error))? {
                 0 => return Err(invalid(&io::ErrorKind::WriteZero.into())),
-                taken => rest.advance(taken),
+                consumed => rest.advance(consumed),
             }
         }
-        let mut plain = decoder.finish().map_err(|error| invalid(&error))?;
-        let length = self.check_size(&plain, compressed.len())?;
-        plain[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
-        Ok(plain.into())
+        let mut decompressed_message = decoder.finish().map_err(|error| invalid(&error))?;
+        let length = self.check_size(&decompressed_message, compressed.len())?;
+        decompressed_message[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
+        Ok(decompressed_message.into())
     }
 
-    /// Returns the length of the message in `plain`. Fails if it exceeds the size limit or, together with
+    /// Returns the length of the message in `decompressed_message`. Fails if it exceeds the size limit or, together with
     /// `other_bytes`, the budget.
-    fn check_size(&self, plain: &[u8], other_bytes: usize) -> Result<u32, Status> {
-        let length = u32::try_from(plain.len() - PREFIX_BYTES).ok();
+    fn check_size(&self, decompressed_message: &[u8], other_bytes: usize) -> Result<u32, Status> {
+        let length = u32::try_from(decompressed_message.len() - PREFIX_BYTES).ok();
         let length = length.filter(|length| *length as usize <= self.call.message_bytes());
         let length = length.ok_or_else(|| too_large(&self.call))?;
-        let bytes = plain.len() + other_bytes;
-        if !self.call.may_hold(bytes) {
+        let bytes = decompressed_message.len() + other_bytes;
+        if !self.call.try_reserve_if_large(bytes) {
             return Err(BackendError::Busy.into());
         }
         Ok(length)

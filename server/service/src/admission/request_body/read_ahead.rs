@@ -29,7 +29,7 @@ const PIECE_BYTES: usize = 16 << 10;
 pub(super) struct ReadAhead {
     buffer: Arc<Mutex<Buffer>>,
     /// Stops the future that fills the buffer.
-    reading: AbortHandle,
+    reader_abort_handle: AbortHandle,
     /// Keeps the buffer's memory reserved. The buffer can outlive a call that the client resets.
     _call: Arc<OpenCall>,
 }
@@ -41,7 +41,7 @@ struct Buffer {
     /// How the stream ended. The service sees this after the buffered bytes.
     end: Option<Result<(), Status>>,
     /// The waker of the service, while it waits for bytes.
-    service: Option<Waker>,
+    service_waker: Option<Waker>,
 }
 
 /// The side that fills a buffer. It is dropped with its connection, which ends the stream with an error.
@@ -57,16 +57,19 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// Makes the connection's task read `upload` into a buffer after each batch of frames.
-    pub fn new(mut upload: RequestBody, batches: &Batches) -> Self {
-        let (buffer, call) = (Arc::<Mutex<Buffer>>::default(), Arc::clone(&upload.call));
-        let filled = BufferWriter(Arc::clone(&buffer));
-        let (reader, reading) = abortable(poll_fn(move |cx| {
-            let BufferWriter(filled) = &filled;
+    /// Makes the connection's task read `request_body` into a buffer after each batch of frames.
+    pub fn new(mut request_body: RequestBody, batches: &Batches) -> Self {
+        let (buffer, call) = (
+            Arc::<Mutex<Buffer>>::default(),
+            Arc::clone(&request_body.call),
+        );
+        let writer = BufferWriter(Arc::clone(&buffer));
+        let (reader, reader_abort_handle) = abortable(poll_fn(move |cx| {
+            let BufferWriter(writer) = &writer;
             loop {
-                upload.unread_bytes = filled.lock().bytes.len();
-                let frame = ready!(Pin::new(&mut upload).poll_frame(cx));
-                if filled.lock().push(frame) {
+                request_body.unread_bytes = writer.lock().bytes.len();
+                let frame = ready!(Pin::new(&mut request_body).poll_frame(cx));
+                if writer.lock().push(frame) {
                     return Poll::Ready(());
                 }
             }
@@ -74,7 +77,7 @@ impl ReadAhead {
         batches.add_reader(reader.map(drop).boxed());
         Self {
             buffer,
-            reading,
+            reader_abort_handle,
             _call: call,
         }
     }
@@ -88,8 +91,8 @@ impl Buffer {
             Some(Err(status)) => self.end = Some(Err(status)),
             None => self.end = Some(Ok(())),
         }
-        if let Some(service) = self.service.take() {
-            service.wake();
+        if let Some(service_waker) = self.service_waker.take() {
+            service_waker.wake();
         }
         self.end.is_some()
     }
@@ -107,7 +110,7 @@ impl Body for ReadAhead {
         let piece: Vec<u8> = match buffer.bytes.len() {
             0 => {
                 let Some(end) = &mut buffer.end else {
-                    buffer.service = Some(cx.waker().clone());
+                    buffer.service_waker = Some(cx.waker().clone());
                     return Poll::Pending;
                 };
                 // An error is returned once. Later polls see a normal end.
@@ -122,6 +125,6 @@ impl Body for ReadAhead {
 
 impl Drop for ReadAhead {
     fn drop(&mut self) {
-        self.reading.abort();
+        self.reader_abort_handle.abort();
     }
 }

@@ -56,13 +56,13 @@ pub fn router(services: Router, console: Arc<Console>) -> Router {
         .route(RESTORE_POINTS, post(restore_points))
         .with_state(console);
     for (name, text) in FILES {
-        let (path, kind) = match name {
+        let (path, content_type) = match name {
             "index.html" => ("/".to_owned(), "text/html; charset=utf-8"),
             "style.css" => (format!("/console/{name}"), "text/css"),
             _ => (format!("/console/{name}"), "text/javascript"),
         };
         let headers = [
-            (header::CONTENT_TYPE, kind),
+            (header::CONTENT_TYPE, content_type),
             (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
             (header::CACHE_CONTROL, "no-cache"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -101,7 +101,7 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     if head
         .headers
         .get(header::CONTENT_TYPE)
-        .is_none_or(|kind| kind != "application/json")
+        .is_none_or(|content_type| content_type != "application/json")
     {
         return Err(Status::permission_denied(
             "the content type must be application/json",
@@ -111,10 +111,10 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
         .extensions
         .get()
         .map_or("", |Authority(authority)| host_of(authority));
-    let is_own = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    let is_own_host = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         || host == "localhost"
         || host.eq_ignore_ascii_case(host_of(&node.about.api_address));
-    if is_own || node.about.has_tls || node.gate.backend().access().is_some() {
+    if is_own_host || node.about.has_tls || node.gate.backend().access().is_some() {
         return Ok(());
     }
     Err(Status::permission_denied(
@@ -123,7 +123,7 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
 }
 
 /// Checks the request's origin, and that its client has at least the role for reading. Audits a refusal for lack of the role.
-fn admit(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
+fn authorize(node: &NodeParts, path: &str, head: &Parts) -> Result<(), Status> {
     check_origin(node, head)?;
     let allowed = node.gate.check_role(&head.extensions, Role::Read);
     allowed.inspect_err(|_| audit_refusal(path, &head.extensions))
@@ -148,7 +148,7 @@ async fn serve_json(
     head: &Parts,
     json: impl Future<Output = Result<Bytes, Status>>,
 ) -> Response {
-    let admitted = admit(node, head.uri.path(), head);
+    let admitted = authorize(node, head.uri.path(), head);
     if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
         return error_response(&status);
     }
@@ -166,6 +166,6 @@ async fn call(
     request: Request,
 ) -> Result<Response, Status> {
     let (head, body) = request.into_parts();
-    admit(node, path, &head)?;
+    authorize(node, path, &head)?;
     json::call(services, path, head, body).await
 }

@@ -55,13 +55,13 @@ impl<B: Backend> AuthService<B> {
         let group_permit = limit.group.take(group).await;
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before the node's shared permit
         let node_permit = limit.node.take(()).await;
-        let done = self
-            .gate
-            .ask_in(group_permit, Some(Lane::Passwords), group, move |machine| {
-                let _node_permit = node_permit;
-                work(machine)
-            });
-        done.await
+        let hashing =
+            self.gate
+                .ask_in(group_permit, Some(Lane::Passwords), group, move |machine| {
+                    let _node_permit = node_permit;
+                    work(machine)
+                });
+        hashing.await
     }
 
     /// Hashes a new password. Only the root user of a group on this node may enter the queue for hashing.
@@ -70,17 +70,17 @@ impl<B: Backend> AuthService<B> {
         request: &Request<T>,
         password: String,
     ) -> Result<String, Status> {
-        let (group, from) = self.gate.sender(request)?;
+        let (group, credentials) = self.gate.sender(request)?;
         self.gate.barrier(group, false).await?;
-        self.gate.check(group, &from, Need::Root).await?;
+        self.gate.check(group, &credentials, Need::Root).await?;
         // `member` is set if the node runs as an etcd member, which can configure the hash cost. Zero selects the default cost.
-        let cost = self
+        let hash_cost = self
             .gate
             .mode()
             .member()
             .map_or(0, |member| member.password_cost);
         let hash = move |_: &KvMachine| {
-            Ok(password::hash_with_cost(&password, cost).map_err(Refusal::Auth)?)
+            Ok(password::hash_with_cost(&password, hash_cost).map_err(Refusal::Auth)?)
         };
         self.run_hashing(group, hash).await
     }
@@ -91,10 +91,12 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
     ) -> Reply<A> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let change = Some(change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
-        Ok(Response::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(
+            gate.propose(group, &credentials, request).await?,
+        ))
     }
 
     /// Runs a linearizable query on the access rules.
@@ -103,11 +105,11 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         query: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
     ) -> Result<(GroupId, Option<ResponseHeader>, A), Status> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let request = request.into_inner();
-        let needed = gate.barrier(group, false).await?;
+        let read_index = gate.barrier(group, false).await?;
         let result = self.gate.ask(group, move |machine| {
-            machine.ask_auth(group, needed, &from, |rules, caller| {
+            machine.ask_auth(group, read_index, &credentials, |rules, caller| {
                 query(rules, caller, request)
             })
         });
@@ -151,12 +153,12 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<AuthenticateRequest>,
     ) -> Reply<AuthenticateResponse> {
         let group = self.gate.group(&request)?;
-        let needed = self.gate.for_call(&request)?.barrier(group, false).await?;
+        let read_index = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
             // After `NotEnabled`, a client continues without a token.
             let rules = self.gate.ask(group, move |machine| {
-                machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
+                machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
                     Ok(rules.is_enabled())
                 })
             });
@@ -170,7 +172,7 @@ impl<B: Backend> Auth for AuthService<B> {
         }
         // A group that was restored from a snapshot has no key for signing tokens yet.
         if self.gate.mode().member().is_some() {
-            self.gate.replace_blank_key(needed).await?;
+            self.gate.replace_blank_key(read_index).await?;
         }
         let token_ttl = self
             .gate
@@ -178,10 +180,10 @@ impl<B: Backend> Auth for AuthService<B> {
             .member()
             .and_then(|member| member.token_life)
             .unwrap_or(TOKEN_LIFE);
-        let issued = self.run_hashing(group, move |machine| {
-            machine.authenticate_for(token_ttl, group, needed, &name, &password)
+        let authenticating = self.run_hashing(group, move |machine| {
+            machine.authenticate_for(token_ttl, group, read_index, &name, &password)
         });
-        let (header, token) = issued.await?;
+        let (header, token) = authenticating.await?;
         let mut header = Some(header);
         self.gate.sign_for(group, &mut header);
         Ok(Response::new(AuthenticateResponse { header, token }))

@@ -109,14 +109,14 @@ impl<B: Backend> ClusterService<B> {
 
     /// Returns the members in etcd's form. A witness votes but stores no data, and serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
-        let own = self.operations.node.about.node;
+        let own_id = self.operations.node.about.node;
         let peers = self.operations.node.gate.backend().peer_entries();
         let has_tls = self.operations.node.about.has_tls;
         let scheme = if has_tls { "https" } else { "http" };
-        let url = |node: NodeId, role: MemberRole| {
+        let client_url = |node: NodeId, role: MemberRole| {
             let address = if role == MemberRole::Witness {
                 return None;
-            } else if node == own {
+            } else if node == own_id {
                 self.own_address(origin, &peers)
             } else {
                 origin.selection.address_at(peers.get(&node.get())?)?
@@ -129,7 +129,7 @@ impl<B: Backend> ClusterService<B> {
             let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
-                (Some(member), _) if node == own => {
+                (Some(member), _) if node == own_id => {
                     (member.name.clone(), member.client_urls.clone())
                 }
                 (Some(_), peer) => peer
@@ -137,7 +137,7 @@ impl<B: Backend> ClusterService<B> {
                     .unwrap_or_default(),
                 (None, _) => (
                     format!("node-{node}"),
-                    url(node, member.role).into_iter().collect(),
+                    client_url(node, member.role).into_iter().collect(),
                 ),
             };
             let will_vote = is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter);
@@ -155,9 +155,11 @@ impl<B: Backend> ClusterService<B> {
     /// Returns the peer URLs that an etcd member advertises, if they include its stored address. Otherwise returns the stored
     /// address with this node's scheme.
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
-        let own = self.gate.mode().member();
-        let advertised = match own {
-            Some(own) if node == self.operations.node.about.node => &own.peer_urls[..],
+        let etcd_member = self.gate.mode().member();
+        let advertised = match etcd_member {
+            Some(etcd_member) if node == self.operations.node.about.node => {
+                &etcd_member.peer_urls[..]
+            }
             _ => peer.map_or(&[][..], |peer| &peer.peer_urls),
         };
         if [false, true]
@@ -166,8 +168,8 @@ impl<B: Backend> ClusterService<B> {
         {
             return advertised.to_vec();
         }
-        let ports = own
-            .map(|own| &own.peer_ports)
+        let ports = etcd_member
+            .map(|etcd_member| &etcd_member.peer_ports)
             .filter(|ports| !ports.listeners.is_empty());
         let has_tls = self.operations.node.transport.certificate().is_some()
             && ports.is_none_or(PeerPorts::has_tls);
@@ -177,24 +179,26 @@ impl<B: Backend> ClusterService<B> {
     /// Parses peer URLs, checks that no other member uses them, and returns the address to store.
     ///
     /// Only a node that runs as an etcd member accepts several URLs. It stores the first.
-    fn unused_address(
+    fn parse_unused_peer_urls(
         &self,
         group: GroupId,
         urls: &[String],
-        own: Option<NodeId>,
+        updated_member: Option<NodeId>,
     ) -> Result<PeerAddress, Status> {
-        let is_member = self.gate.mode().member().is_some();
+        let is_etcd_member = self.gate.mode().member().is_some();
         let parse = |url: &String| match socket::parse_unix_url(url) {
-            Some((address, _)) if is_member && address.is_well_formed() => Some(address),
+            Some((address, _)) if is_etcd_member && address.is_well_formed() => Some(address),
             _ => peer_address(url),
         };
-        let all: Option<Vec<_>> = urls.iter().map(parse).collect();
-        let all = all.filter(|all| all.len() == 1 || (is_member && !all.is_empty()));
-        let mut all = all
+        let addresses: Option<Vec<_>> = urls.iter().map(parse).collect();
+        let addresses = addresses
+            .filter(|addresses| addresses.len() == 1 || (is_etcd_member && !addresses.is_empty()));
+        let mut addresses = addresses
             .ok_or_else(|| Status::invalid_argument("etcdserver: given member URLs are invalid"))?;
-        all.iter()
-            .try_for_each(|address| self.check_unused(group, address, own))?;
-        Ok(all.swap_remove(0))
+        addresses
+            .iter()
+            .try_for_each(|address| self.check_unused(group, address, updated_member))?;
+        Ok(addresses.swap_remove(0))
     }
 
     /// Returns this node's client address for a member list.
@@ -206,14 +210,14 @@ impl<B: Backend> ClusterService<B> {
         let Some(authority) = &origin.authority else {
             return self.operations.node.about.api_address.clone();
         };
-        let mut of_peers = peers
+        let mut peer_addresses = peers
             .values()
             .filter_map(|peer| origin.selection.address_at(peer));
-        let is_peers = of_peers.any(|address| address.eq_ignore_ascii_case(authority));
-        let own = self.operations.node.gate.backend().own_entry();
-        let advertised = own.and_then(|own| origin.selection.address_at(&own));
+        let is_peer_address = peer_addresses.any(|address| address.eq_ignore_ascii_case(authority));
+        let own_entry = self.operations.node.gate.backend().own_entry();
+        let advertised = own_entry.and_then(|own_entry| origin.selection.address_at(&own_entry));
         advertised
-            .filter(|_| is_peers)
+            .filter(|_| is_peer_address)
             .unwrap_or_else(|| authority.clone())
     }
 
@@ -222,15 +226,17 @@ impl<B: Backend> ClusterService<B> {
         Ok(membership.ok_or(BackendError::UnknownGroup(group))?)
     }
 
-    /// Refuses an address that belongs to a member other than `own`.
+    /// Refuses an address that belongs to a member other than `updated_member`.
     fn check_unused(
         &self,
         group: GroupId,
         address: &PeerAddress,
-        own: Option<NodeId>,
+        updated_member: Option<NodeId>,
     ) -> Result<(), Status> {
         let members = self.membership(group)?.members;
-        let mut others = members.iter().filter(|(node, _)| Some(**node) != own);
+        let mut others = members
+            .iter()
+            .filter(|(node, _)| Some(**node) != updated_member);
         if others.any(|(_, member)| member.address == *address) {
             return Err(url_exists());
         }
@@ -266,8 +272,10 @@ impl<B: Backend> ClusterService<B> {
 /// Parses a peer URL of the form `http(s)://HOST:PORT`.
 fn peer_address(url: &str) -> Option<PeerAddress> {
     let url: Uri = url.trim().parse().ok()?;
-    let is_plain = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
-    let port = url.port_u16().filter(|port| *port > 0 && is_plain)?;
+    let is_bare_http_url = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
+    let port = url
+        .port_u16()
+        .filter(|port| *port > 0 && is_bare_http_url)?;
     let host = url.host().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']'); // IPv6 brackets
     let host = host.to_owned();
@@ -280,7 +288,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
-        let address = self.unused_address(group, &request.peer_ur_ls, None)?;
+        let address = self.parse_unused_peer_urls(group, &request.peer_ur_ls, None)?;
         // In the Node API, a learner is called an observer, and a voter a member.
         let role = if request.is_learner {
             Role::Observer
@@ -330,7 +338,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let member = self.member(group, request.id)?;
-        let address = self.unused_address(group, &request.peer_ur_ls, Some(member))?;
+        let address = self.parse_unused_peer_urls(group, &request.peer_ur_ls, Some(member))?;
         self.operations.relocate(group, member, address).await?;
         let members = self.members(&self.membership(group)?, &origin);
         let header = self.gate.header(group, 0);

@@ -37,12 +37,12 @@ impl<B: Backend> ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<MessageStream<LeaderResponse>, Status> {
-        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         // Waits until the local replica can serve a serializable read.
         binding.gate.barrier(group, true).await?;
         let name = request.into_inner().name;
-        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let gate = self.gate.clone();
         // The name is stored three times: in the queue, and in both ends of its key range.
         let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
@@ -59,11 +59,11 @@ impl<B: Backend> Election for ElectionService<B> {
     type ObserveStream = Messages<LeaderResponse>;
 
     async fn campaign(&self, request: Request<CampaignRequest>) -> Reply<CampaignResponse> {
-        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
-        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
+        let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let (entry, header) = binding
             .guard(queue.join(lease, Some(value)).await?.wait())
             .await?;
@@ -78,10 +78,10 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, entry) = entry_of(leader)?;
-        let queue = WaitQueue::new(gate, group, from, &name);
+        let queue = WaitQueue::new(gate, group, credentials, &name);
         let header = queue.change(&entry, value).await?;
         // etcd returns this error both if another candidate leads and if there is no leader.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
@@ -89,11 +89,11 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Reply<LeaderResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let name = request.into_inner().name;
-        let queue = WaitQueue::new(gate, group, from, &name);
-        let (header, first) = queue.first().await?;
-        let kv = Some(first.ok_or_else(|| Status::unknown("election: no leader"))?);
+        let queue = WaitQueue::new(gate, group, credentials, &name);
+        let (header, first_entry) = queue.first().await?;
+        let kv = Some(first_entry.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
         self.gate
             .answers()
@@ -107,9 +107,9 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn resign(&self, request: Request<ResignRequest>) -> Reply<ResignResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let (name, entry) = entry_of(request.into_inner().leader)?;
-        let header = WaitQueue::new(gate, group, from, &name)
+        let header = WaitQueue::new(gate, group, credentials, &name)
             .resign(&entry)
             .await?;
         Ok(Response::new(ResignResponse { header }))
@@ -126,27 +126,29 @@ async fn observe<B: Backend>(
     let group = binding.group;
     // Notifies of each new revision of the group.
     let mut revisions = gate.backend().machine().news(group);
-    let mut last = 0;
+    let mut last_sent_revision = 0;
     loop {
         revisions.mark_unchanged();
-        let (header, first) = queue.first().await?;
+        let (header, first_entry) = queue.first().await?;
         binding.check()?;
         // Copy the key, because the original shares its buffer with the value.
-        let holder = first
+        let leader_version = first_entry
             .as_ref()
             .map(|kv| queue.copy_key(&kv.key).map(|key| (key, kv.mod_revision)))
             .transpose()?;
-        if let Some(kv) = first.filter(|kv| kv.mod_revision != last) {
-            last = kv.mod_revision;
+        if let Some(kv) = first_entry.filter(|kv| kv.mod_revision != last_sent_revision) {
+            last_sent_revision = kv.mod_revision;
             // Reserves the response's memory until the client has read it.
-            let held = gate.answers().hold(group, kv.encoded_len())?;
+            let reservation = gate.answers().hold(group, kv.encoded_len())?;
             let response = LeaderResponse {
                 header: Some(header),
                 kv: Some(kv),
             };
-            sink.send(response, held).await;
+            sink.send(response, reservation).await;
         }
-        queue.wait_for_change(&mut revisions, holder).await?;
+        queue
+            .wait_for_change(&mut revisions, leader_version)
+            .await?;
     }
 }
 

@@ -45,8 +45,8 @@ impl<B: Backend> KvService<B> {
 
     /// Resolves a call's group and credentials, and returns them with a service that is bound to this call.
     fn enter<T>(&self, request: &Request<T>) -> Result<(Self, GroupId, Credentials), Status> {
-        let (gate, group, from) = self.gate.enter(request)?;
-        Ok((Self { gate }, group, from))
+        let (gate, group, credentials) = self.gate.enter(request)?;
+        Ok((Self { gate }, group, credentials))
     }
 
     /// Returns the response stream of `RangeStream`.
@@ -54,23 +54,25 @@ impl<B: Backend> KvService<B> {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<MessageStream<RangeStreamResponse>, Status> {
-        let (call, group, from) = self.enter(&request)?;
+        let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
         // A range in key order is read part by part. Any other order needs the whole result first.
         if is_in_key_order(&request) {
-            let count = RangeRequest {
+            let count_request = RangeRequest {
                 count_only: true,
                 ..request.clone()
             };
-            let (last, _) = call.read(group, from.clone(), count).await?;
+            let (final_part, _) = service
+                .read(group, credentials.clone(), count_request)
+                .await?;
             return Ok(produce(|sink| {
-                call.read_parts(group, from, request, last, sink)
+                service.read_parts(group, credentials, request, final_part, sink)
             }));
         }
-        let (whole, held) = call.read(group, from, request).await?;
+        let (full_response, reservation) = service.read(group, credentials, request).await?;
         Ok(produce(|sink| async move {
-            for part in parts(whole) {
-                sink.send(streamed(part), held.clone()).await;
+            for part in parts(full_response) {
+                sink.send(streamed(part), reservation.clone()).await;
             }
             Ok(())
         }))
@@ -79,46 +81,57 @@ impl<B: Backend> KvService<B> {
     async fn read(
         &self,
         group: GroupId,
-        from: Credentials,
+        credentials: Credentials,
         request: RangeRequest,
     ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
         check_range(&request).map_err(refused)?;
-        let read = |is_serializable| self.read_after(group, &from, &request, is_serializable);
+        let read =
+            |is_serializable| self.read_range_once(group, &credentials, &request, is_serializable);
         local_or_linearizable(request.serializable, read).await
     }
 
     /// Reads a range part by part, as fast as the client takes the parts.
     ///
-    /// `last` is the template for the final part, with the range's revision and count.
+    /// `final_part` is the template for the final part, with the range's revision and count.
     async fn read_parts(
         self,
         group: GroupId,
-        from: Credentials,
+        credentials: Credentials,
         mut request: RangeRequest,
-        mut last: RangeResponse,
+        mut final_part: RangeResponse,
         sink: Sink<RangeStreamResponse>,
     ) -> Result<(), Status> {
         // `more` is true if a limit is set, and the range has more keys than that.
-        last.more = (1..last.count).contains(&request.limit);
+        final_part.more = (1..final_part.count).contains(&request.limit);
         if request.revision <= 0 {
-            request.revision = last.header.unwrap_or_default().revision;
+            request.revision = final_part.header.unwrap_or_default().revision;
         }
         loop {
             let bytes = request.encoded_len();
-            let mut permit = self.gate.ticket(group, &from, Kind::Scan, bytes).await?;
-            let needed = self.barrier(&mut permit, group, true).await?;
+            let mut permit = self
+                .gate
+                .ticket(group, &credentials, Kind::Scan, bytes)
+                .await?;
+            let read_index = self.barrier(&mut permit, group, true).await?;
             let read = self.gate.read_on(
                 permit.lane,
                 group,
-                &from,
-                move |machine, from, should_continue| {
-                    machine.range_part(group, needed, from, &request, PART_BYTES, should_continue)
+                &credentials,
+                move |machine, credentials, should_continue| {
+                    machine.range_part(
+                        group,
+                        read_index,
+                        credentials,
+                        &request,
+                        PART_BYTES,
+                        should_continue,
+                    )
                 },
             );
-            let ((kvs, rest), held) = read.await?;
+            let ((kvs, rest), reservation) = read.await?;
             permit.succeed(kvs.iter().map(Message::encoded_len).sum());
             let Some(rest) = rest else {
-                sink.send(streamed(RangeResponse { kvs, ..last }), held)
+                sink.send(streamed(RangeResponse { kvs, ..final_part }), reservation)
                     .await;
                 return Ok(());
             };
@@ -129,7 +142,7 @@ impl<B: Backend> KvService<B> {
                         kvs,
                         ..RangeResponse::default()
                     }),
-                    held,
+                    reservation,
                 )
                 .await;
             }
@@ -137,10 +150,10 @@ impl<B: Backend> KvService<B> {
     }
 
     /// Admits a range read, waits for its read barrier, and reads: directly from memory if possible, or else on a thread.
-    async fn read_after(
+    async fn read_range_once(
         &self,
         group: GroupId,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &RangeRequest,
         is_serializable: bool,
     ) -> Result<(RangeResponse, Option<ResponseReservation>), Status> {
@@ -153,36 +166,36 @@ impl<B: Backend> KvService<B> {
             .gate
             .ticket(
                 group,
-                from,
+                credentials,
                 kind,
                 request.key.len() + request.range_end.len(),
             )
             .await?;
-        let needed = self.barrier(&mut permit, group, is_serializable).await?;
-        let now = self
-            .gate
-            .backend()
-            .machine()
-            .range_now(group, needed, from, request);
-        let (mut response, held) = if let Some(Ok(response)) = now
-            && let Ok(held) = self.gate.answers().hold(group, response.encoded_len())
+        let read_index = self.barrier(&mut permit, group, is_serializable).await?;
+        let from_memory =
+            self.gate
+                .backend()
+                .machine()
+                .range_now(group, read_index, credentials, request);
+        let (mut response, reservation) = if let Some(Ok(response)) = from_memory
+            && let Ok(reservation) = self.gate.answers().hold(group, response.encoded_len())
         {
-            (response, held)
+            (response, reservation)
         } else {
             let request = request.clone();
             let read = self.gate.read_on(
                 permit.lane,
                 group,
-                from,
-                move |machine, from, should_continue| {
-                    machine.range_while(group, needed, from, &request, should_continue)
+                credentials,
+                move |machine, credentials, should_continue| {
+                    machine.range_while(group, read_index, credentials, &request, should_continue)
                 },
             );
             Box::pin(read).await?
         };
         self.gate.sign_for(group, &mut response.header);
         permit.succeed(response.encoded_len());
-        Ok((response, held))
+        Ok((response, reservation))
     }
 
     /// Waits for the read barrier and the rate limit, and returns the log index that the read needs.
@@ -195,24 +208,24 @@ impl<B: Backend> KvService<B> {
         is_serializable: bool,
     ) -> Result<Index, Status> {
         permit.stamp(&[Stage::Admission, Stage::Log]);
-        let needed = self.gate.barrier(group, is_serializable).await?;
+        let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
         permit.before_reading().await?;
-        Ok(needed)
+        Ok(read_index)
     }
 
     /// Proposes a write, and reserves memory for its response.
     async fn write<A: Answer>(
         &self,
         group: GroupId,
-        from: &Credentials,
+        credentials: &Credentials,
         request: command::Request,
     ) -> Reply<A> {
         // A response that may contain values needs memory, so check for it before the write takes effect.
         if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
             self.gate.answers().check_reserve(group)?;
         }
-        let response = self.gate.propose(group, from, request).await?;
+        let response = self.gate.propose(group, credentials, request).await?;
         self.gate
             .answers()
             .reply_to_write(group, response)
@@ -225,15 +238,15 @@ impl<B: Backend> KvService<B> {
     async fn read_only_txn(
         &self,
         group: GroupId,
-        from: &Credentials,
+        credentials: &Credentials,
         request: &TxnRequest,
         is_serializable: bool,
     ) -> Result<Option<Response<TxnResponse>>, Status> {
         let mut permit = self
             .gate
-            .ticket(group, from, Kind::Scan, txn_bytes(request))
+            .ticket(group, credentials, Kind::Scan, txn_bytes(request))
             .await?;
-        let needed = self.barrier(&mut permit, group, is_serializable).await?;
+        let read_index = self.barrier(&mut permit, group, is_serializable).await?;
         // Refuse a transaction that would visit too many keys. `reach` describes the keys that it may visit.
         if let Some(reach) = self
             .gate
@@ -247,17 +260,17 @@ impl<B: Backend> KvService<B> {
         let result = self.gate.read_on(
             permit.lane,
             group,
-            from,
-            move |machine, from, should_continue| {
+            credentials,
+            move |machine, credentials, should_continue| {
                 // Evaluates the transaction without the log.
-                machine.consult(group, needed, from, &request, should_continue)
+                machine.consult(group, read_index, credentials, &request, should_continue)
             },
         );
-        let (response, held) = result.await?;
+        let (response, reservation) = result.await?;
         Ok(response.map(|mut response| {
             self.gate.sign_for(group, &mut response.header);
             permit.succeed(response.encoded_len());
-            counted(response, held)
+            counted(response, reservation)
         }))
     }
 }
@@ -272,8 +285,10 @@ async fn local_or_linearizable<T, F: Future<Output = Result<T, Status>>>(
     read: impl Fn(bool) -> F,
 ) -> Result<T, Status> {
     match read(is_serializable).await {
-        Err(ahead) if is_serializable && has_cause(&ahead, &Refusal::FutureRevision) => {
-            read(false).await.map_err(|_| ahead) // for example, without a quorum
+        Err(future_revision_error)
+            if is_serializable && has_cause(&future_revision_error, &Refusal::FutureRevision) =>
+        {
+            read(false).await.map_err(|_| future_revision_error) // for example, without a quorum
         }
         result => result,
     }
@@ -284,9 +299,11 @@ impl<B: Backend> Kv for KvService<B> {
     type RangeStreamStream = Messages<RangeStreamResponse>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
-        let (call, group, from) = self.enter(&request)?;
-        let (response, held) = call.read(group, from, request.into_inner()).await?;
-        Ok(counted(response, held))
+        let (service, group, credentials) = self.enter(&request)?;
+        let (response, reservation) = service
+            .read(group, credentials, request.into_inner())
+            .await?;
+        Ok(counted(response, reservation))
     }
 
     async fn range_stream(&self, request: Request<RangeRequest>) -> Reply<Self::RangeStreamStream> {
@@ -296,10 +313,11 @@ impl<B: Backend> Kv for KvService<B> {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Reply<PutResponse> {
-        let (call, group, from) = self.enter(&request)?;
+        let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
         check_put(&request).map_err(refused)?;
-        call.write(group, &from, command::Request::Put(request))
+        service
+            .write(group, &credentials, command::Request::Put(request))
             .await
     }
 
@@ -307,34 +325,36 @@ impl<B: Backend> Kv for KvService<B> {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        let (call, group, from) = self.enter(&request)?;
+        let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
         check_delete(&request).map_err(refused)?;
         let request = command::Request::DeleteRange(request);
-        call.write(group, &from, request).await
+        service.write(group, &credentials, request).await
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
-        let (call, group, from) = self.enter(&request)?;
+        let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
-        check_txn_within(&request, call.gate.settings().max_txn_ops).map_err(refused)?;
-        let read = |is_serializable| call.read_only_txn(group, &from, &request, is_serializable);
+        check_txn_within(&request, service.gate.settings().max_txn_ops).map_err(refused)?;
+        let read =
+            |is_serializable| service.read_only_txn(group, &credentials, &request, is_serializable);
         // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
-        if let Some(needs) = Consultation::of(&request)
+        if let Some(consistency) = Consultation::of(&request)
             && let Some(response) =
-                local_or_linearizable(needs == Consultation::Serializable, read).await?
+                local_or_linearizable(consistency == Consultation::Serializable, read).await?
         {
             return Ok(response);
         }
-        call.write(group, &from, command::Request::Txn(request))
+        service
+            .write(group, &credentials, command::Request::Txn(request))
             .await
     }
 
     /// Reads below the revision are refused once this returns. The space is freed a little later, even with `physical`.
     async fn compact(&self, request: Request<CompactionRequest>) -> Reply<CompactionResponse> {
-        let (call, group, from) = self.enter(&request)?;
+        let (service, group, credentials) = self.enter(&request)?;
         let request = command::Request::Compact(request.into_inner());
-        call.write(group, &from, request).await
+        service.write(group, &credentials, request).await
     }
 }
 
@@ -345,11 +365,13 @@ fn streamed(part: RangeResponse) -> RangeStreamResponse {
 }
 
 /// Splits a range response into parts. Only the last part has the header, the count and `more`.
-fn parts(mut whole: RangeResponse) -> impl Iterator<Item = RangeResponse> {
-    let mut kvs = std::mem::take(&mut whole.kvs).into_iter().peekable();
-    let mut last = Some(whole);
+fn parts(mut full_response: RangeResponse) -> impl Iterator<Item = RangeResponse> {
+    let mut kvs = std::mem::take(&mut full_response.kvs)
+        .into_iter()
+        .peekable();
+    let mut final_part = Some(full_response);
     std::iter::from_fn(move || {
-        last.as_ref()?;
+        final_part.as_ref()?;
         let mut part = Vec::new();
         let mut bytes = 0;
         while bytes < PART_BYTES
@@ -358,7 +380,9 @@ fn parts(mut whole: RangeResponse) -> impl Iterator<Item = RangeResponse> {
             bytes += kv.encoded_len();
             part.push(kv);
         }
-        let rest = last.take_if(|_| kvs.peek().is_none()).unwrap_or_default();
+        let rest = final_part
+            .take_if(|_| kvs.peek().is_none())
+            .unwrap_or_default();
         Some(RangeResponse { kvs: part, ..rest })
     })
 }

@@ -64,7 +64,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
 
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Reply<LeaseGrantResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let mut request = request.into_inner();
         check_lease(&request).map_err(refused)?;
         request.ttl = request.ttl.max(MIN_SECONDS);
@@ -72,42 +72,46 @@ impl<B: Backend> Lease for LeaseService<B> {
             request.id = rand::random_range(1..i64::MAX);
         }
         let request = command::Request::LeaseGrant(request);
-        Ok(Response::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(
+            gate.propose(group, &credentials, request).await?,
+        ))
     }
 
     async fn lease_revoke(
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Reply<LeaseRevokeResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let request = command::Request::LeaseRevoke(request.into_inner());
-        Ok(Response::new(gate.propose(group, &from, request).await?))
+        Ok(Response::new(
+            gate.propose(group, &credentials, request).await?,
+        ))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
-        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
-        let sender = Arc::new((binding.gate.clone(), from));
-        let charged_sender = Arc::clone(&sender);
+        let caller = Arc::new((binding.gate.clone(), credentials));
+        let caller_to_charge = Arc::clone(&caller);
         let requests = rate_limited(request.into_inner(), move || {
-            let charged_sender = Arc::clone(&charged_sender);
+            let caller_to_charge = Arc::clone(&caller_to_charge);
             async move {
-                let (gate, from) = &*charged_sender;
-                gate.pay_for_keep_alives(group, from, Cost::of_units(1))
+                let (gate, credentials) = &*caller_to_charge;
+                gate.pay_for_keep_alives(group, credentials, Cost::of_units(1))
                     .await;
             }
         });
-        let bound = Arc::clone(&binding);
+        let binding_for_renewals = Arc::clone(&binding);
         let renew = move |id| {
-            let (sender, binding) = (Arc::clone(&sender), Arc::clone(&bound));
+            let (caller, binding) = (Arc::clone(&caller), Arc::clone(&binding_for_renewals));
             let request = command::Request::LeaseRenew(LeaseKeepAliveRequest { id });
             async move {
-                let (gate, from) = &*sender;
+                let (gate, credentials) = &*caller;
                 binding.check()?;
-                let renewed = gate.propose(group, from, request).await;
+                let renewed = gate.propose(group, credentials, request).await;
                 binding.check().and(renewed)
             }
         };
@@ -130,18 +134,20 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Reply<LeaseTimeToLiveResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let needed = gate.barrier(group, false).await?;
+        let read_index = gate.barrier(group, false).await?;
         // Listing the keys needs the permission to read them. The TTL alone needs only a known user.
-        let need = if keys { Need::Lease(id) } else { Need::Known };
-        let lease = self
-            .gate
-            .read_counted(group, &from, move |machine, from, should_continue| {
-                machine.check(group, from, &need)?;
-                machine.lease_while(group, needed, id, keys.then_some(should_continue))
-            });
-        let ((header, lease), held) = lease.await?;
+        let permission = if keys { Need::Lease(id) } else { Need::Known };
+        let lease = self.gate.read_counted(
+            group,
+            &credentials,
+            move |machine, credentials, should_continue| {
+                machine.check(group, credentials, &permission)?;
+                machine.lease_while(group, read_index, id, keys.then_some(should_continue))
+            },
+        );
+        let ((header, lease), reservation) = lease.await?;
         let mut response = LeaseTimeToLiveResponse {
             header: Some(header),
             id,
@@ -149,25 +155,25 @@ impl<B: Backend> Lease for LeaseService<B> {
             ..LeaseTimeToLiveResponse::default()
         };
         if let Some(lease) = lease {
-            let remaining = self.gate.backend().lease_remaining(group, needed, id);
+            let remaining = self.gate.backend().lease_remaining(group, read_index, id);
             let remaining = remaining.await?.unwrap_or(lease.remaining);
             response.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
             response.granted_ttl = lease.ttl;
             response.keys = lease.keys;
         }
         self.gate.sign_for(group, &mut response.header);
-        Ok(counted(response, held))
+        Ok(counted(response, reservation))
     }
 
     async fn lease_leases(
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Reply<LeaseLeasesResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
-        let needed = gate.barrier(group, false).await?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
+        let read_index = gate.barrier(group, false).await?;
         let leases = self.gate.ask(group, move |machine| {
-            machine.check(group, &from, &Need::Leases)?;
-            machine.leases(group, needed)
+            machine.check(group, &credentials, &Need::Leases)?;
+            machine.leases(group, read_index)
         });
         let (header, ids) = leases.await?;
         let mut response = LeaseLeasesResponse {
@@ -184,7 +190,7 @@ impl<B: Backend> Lease for LeaseService<B> {
 pub(super) async fn grant_if_none<B: Backend>(
     gate: &Gate<B>,
     group: GroupId,
-    from: &Credentials,
+    credentials: &Credentials,
     id: i64,
 ) -> Result<i64, Status> {
     if id != 0 {
@@ -195,7 +201,7 @@ pub(super) async fn grant_if_none<B: Backend>(
         id: rand::random_range(1..i64::MAX),
     };
     let request = command::Request::LeaseGrant(request);
-    let granted: LeaseGrantResponse = gate.propose(group, from, request).await?;
+    let granted: LeaseGrantResponse = gate.propose(group, credentials, request).await?;
     Ok(granted.id)
 }
 

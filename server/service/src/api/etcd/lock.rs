@@ -32,23 +32,23 @@ impl<B: Backend> LockService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
-        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
-        let lease = grant_if_none(&binding.gate, group, &from, lease).await?;
-        let queue = WaitQueue::new(binding.gate.clone(), group, from, &name);
+        let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
+        let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
         let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Reply<UnlockResponse> {
-        let (gate, group, from) = self.gate.enter(&request)?;
+        let (gate, group, credentials) = self.gate.enter(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
         let delete = command::Request::DeleteRange(delete);
-        let deleted: DeleteRangeResponse = gate.propose(group, &from, delete).await?;
+        let deleted: DeleteRangeResponse = gate.propose(group, &credentials, delete).await?;
         let header = deleted.header;
         Ok(Response::new(UnlockResponse { header }))
     }

@@ -70,7 +70,9 @@ impl<B: Backend> MaintenanceService<B> {
 
     /// Returns all active alarms of a group.
     async fn alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
-        let corrupt = self.gate.ask(group, move |m| m.corrupt_members(group));
+        let corrupt = self
+            .gate
+            .ask(group, move |machine| machine.corrupt_members(group));
         let corrupt = corrupt.await?.into_iter();
         let corrupt = corrupt.map(|member_id| AlarmMember {
             member_id,
@@ -111,7 +113,7 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(())
     }
 
-    async fn hash_at(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
+    async fn hash_at_revision(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
         self.gate.barrier(group, true).await?;
         let hash = self
             .gate
@@ -132,24 +134,24 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     /// and needs no disarming. CORRUPT and the alarms that clients raise are stored in the group's state.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
         let is_get = request.get_ref().action == AlarmAction::Get as i32;
-        let need = if is_get { Need::Known } else { Need::Root };
-        let group = self.gate.admit(&request, need.clone()).await?;
+        let permission = if is_get { Need::Known } else { Need::Root };
+        let group = self.gate.admit(&request, permission.clone()).await?;
         self.catch_up(group).await?;
         // Check again, because catching up may have applied new access rules.
-        self.gate.admit(&request, need).await?;
+        self.gate.admit(&request, permission).await?;
         let request = request.into_inner();
         let alarm = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
         };
-        let is_raised = self.client_alarms(group).await?.contains(&alarm);
+        let is_raised_by_client = self.client_alarms(group).await?.contains(&alarm);
         let mut alarms = self.alarms(group).await?;
         match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => alarms
                 .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
             // Raise or disarm a client's alarm, through the log.
-            Ok(action) if action == AlarmAction::Activate || is_raised => {
+            Ok(action) if action == AlarmAction::Activate || is_raised_by_client => {
                 match self
                     .gate
                     .change_options(group, OptionChange::Alarm(request))
@@ -161,13 +163,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             }
             // Disarm a CORRUPT alarm that a node has raised.
             Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&alarm) => {
-                let end = command::Request::Alarm(request);
+                let disarm = command::Request::Alarm(request);
                 return Ok(Response::new(
-                    self.gate.propose(group, &Credentials::None, end).await?,
+                    self.gate.propose(group, &Credentials::None, disarm).await?,
                 ));
             }
             // There is nothing to disarm.
-            Ok(_) => alarms.retain(|known| *known == alarm),
+            Ok(_) => alarms.retain(|active| *active == alarm),
             Err(_) => {
                 return Err(Status::invalid_argument(
                     "multiraft: the action is none of GET, ACTIVATE and DEACTIVATE",
@@ -225,14 +227,16 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn hash(&self, request: Request<HashRequest>) -> Reply<HashResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        let Hash { hash, header, .. } = self.hash_at(group, 0).await?;
+        let Hash { hash, header, .. } = self.hash_at_revision(group, 0).await?;
         let header = Some(header);
         Ok(Response::new(HashResponse { header, hash }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Reply<HashKvResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        let hash = self.hash_at(group, request.into_inner().revision).await?;
+        let hash = self
+            .hash_at_revision(group, request.into_inner().revision)
+            .await?;
         Ok(Response::new(HashKvResponse {
             header: Some(hash.header),
             hash: hash.hash,
@@ -267,7 +271,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             return Err(refused(Refusal::Corrupt));
         }
         let tenant = self.gate.tenant(group);
-        let paced = self.operations.copy_out(group, index)?.then(move |part| {
+        let rate_limited_parts = self.operations.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);
             async move {
                 tenant.bucket.wait(Lane::Background).await;
@@ -278,7 +282,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 })
             }
         });
-        Ok(Response::new(Box::pin(paced)))
+        Ok(Response::new(Box::pin(rate_limited_parts)))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Reply<MoveLeaderResponse> {
@@ -289,15 +293,15 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let transferee = target.filter(|id| replica.membership.configuration().may_lead(*id));
         let transferee = transferee
             .ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
-        let moving = async {
+        let transferring = async {
             while self.replica(group).await?.leader != Some(transferee) {
                 self.host.transfer_leadership(group, transferee);
                 tokio::time::sleep(TRANSFER_POLL_PERIOD).await;
             }
             Ok::<(), Status>(())
         };
-        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, moving).await;
-        moved.map_err(|_| {
+        let transferred = tokio::time::timeout(TRANSFER_TIMEOUT, transferring).await;
+        transferred.map_err(|_| {
             Status::unavailable("etcdserver: request timed out, leader transfer took too long")
         })??;
         let header = self.gate.header(group, 0);

@@ -54,8 +54,8 @@ pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), 
 
 impl<T> Sink<T> {
     /// Sends a message, and waits until the stream can take the next one.
-    pub async fn send(&self, message: T, held: Option<ResponseReservation>) {
-        drop(self.0.send(Ok((message, held))).await); // if the client is gone, the producer is dropped
+    pub async fn send(&self, message: T, reservation: Option<ResponseReservation>) {
+        drop(self.0.send(Ok((message, reservation))).await); // if the client is gone, the producer is dropped
         drop(self.0.reserve().await);
     }
 }
@@ -73,7 +73,7 @@ where
             biased;
             // The client has disconnected.
             () = sender.closed() => {}
-            end = producing => if let Err(status) = end {
+            result = producing => if let Err(status) = result {
                 drop(sender.send(Err(status)).await);
             },
         }
@@ -86,15 +86,15 @@ where
 
 /// Returns the routes for `RangeStream` and `Observe`, which bypass the generated servers.
 pub(crate) fn router<B: Backend>(gate: &Gate<B>) -> Router {
-    let (ranges, elections) = (gate.clone(), gate.clone());
+    let (range_gate, election_gate) = (gate.clone(), gate.clone());
     let range = move |request| async move {
-        let service = KvService::new(ranges);
+        let service = KvService::new(range_gate);
         serve(request, |request| service.stream_range(request))
             .await
             .unwrap_or_else(Status::into_http)
     };
     let observe = move |request| async move {
-        let service = ElectionService::new(elections);
+        let service = ElectionService::new(election_gate);
         serve(request, |request| service.stream_leaders(request))
             .await
             .unwrap_or_else(Status::into_http)
@@ -121,8 +121,8 @@ where
         .await?;
     let message = message
         .ok_or_else(|| Status::invalid_argument("multiraft: this call takes one message"))?;
-    let source = method(Request::from_parts(metadata, extensions, message)).await?;
-    let body = axum::body::Body::new(source);
+    let messages = method(Request::from_parts(metadata, extensions, message)).await?;
+    let body = axum::body::Body::new(messages);
     Ok(([(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)], body).into_response())
 }
 
@@ -140,13 +140,13 @@ impl<T: Message> hyper::body::Body for MessageStream<T> {
         // A closed channel ends the stream with the status OK.
         let frame = match ready!(self.messages.poll_recv(cx)).unwrap_or_else(|| Err(Status::ok("")))
         {
-            Ok((message, held)) => {
+            Ok((message, reservation)) => {
                 let length = message.encoded_len();
                 let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
                 bytes.put_u8(0); // not compressed
                 bytes.put_u32(length.try_into().expect("a message has a few MiB"));
                 message.encode(&mut bytes).expect("the buffer grows");
-                Frame::data(attach_guard(bytes.into(), held))
+                Frame::data(attach_guard(bytes.into(), reservation))
             }
             Err(status) => {
                 self.has_ended = true;

@@ -34,7 +34,7 @@ use crate::groups::gate::Gate;
 use crate::groups::outage::LOOK_PERIOD;
 
 /// The delay before a read is retried if the group's state was being modified.
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The number of attempts to leave a queue. An attempt fails while the group is throttled or has no leader.
 const LEAVE_ATTEMPTS: usize = 10;
@@ -92,25 +92,27 @@ impl<B: Backend> WaitQueue<B> {
         };
         let mut entry = QueueEntry { key, revision: 0 };
         let txn = command::Request::Txn(TxnRequest {
-            failure: only(Request::RequestRange(get(&entry.key))),
-            ..when(created(&entry), Request::RequestPut(put))
+            failure: single_op(Request::RequestRange(get(&entry.key))),
+            ..txn_if(entry_exists(&entry), Request::RequestPut(put))
         });
         // Wait until an earlier, cancelled call for the same key has left the queue. Otherwise that call would delete the key
         // that this call has found.
         let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
         // A proposal cannot be withdrawn. A separate task therefore waits for it, and drops the waiter if the client has gone.
-        let (mut call, _is_open) = oneshot::channel::<()>();
+        let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
-            let mut done: TxnResponse = self
+            let mut response: TxnResponse = self
                 .gate
-                .propose_unless(call.closed(), self.group, &self.from, txn)
+                .propose_unless(cancellation.closed(), self.group, &self.from, txn)
                 .await?;
-            let known = match done.responses.pop().and_then(|op| op.response) {
+            let existing = match response.responses.pop().and_then(|op| op.response) {
                 Some(response_op::Response::ResponseRange(mut range)) => range.kvs.pop(),
                 Some(_) | None => None,
             };
-            let now = done.header.unwrap_or_default().revision;
-            entry.revision = known.as_ref().map_or(now, |known| known.create_revision);
+            let current_revision = response.header.unwrap_or_default().revision;
+            entry.revision = existing
+                .as_ref()
+                .map_or(current_revision, |existing| existing.create_revision);
             Ok::<_, Status>((
                 Waiter {
                     queue: Arc::new(self),
@@ -119,12 +121,14 @@ impl<B: Backend> WaitQueue<B> {
                     reservation,
                     permit: Some(permit),
                 },
-                known,
+                existing,
             ))
         });
-        let (mut waiter, known) = joining.await.map_err(|_| BackendError::Stopped)??;
+        let (mut waiter, existing) = joining.await.map_err(|_| BackendError::Stopped)??;
         waiter.permit = None;
-        if let Some(value) = value.filter(|value| known.is_some_and(|known| known.value != value)) {
+        if let Some(value) =
+            value.filter(|value| existing.is_some_and(|existing| existing.value != value))
+        {
             waiter.queue.change(&waiter.entry, value).await?;
         }
         Ok(waiter)
@@ -158,7 +162,7 @@ impl<B: Backend> WaitQueue<B> {
         if matches!(self.from, Credentials::None) {
             return Ok(());
         }
-        let RangeRequest { key, range_end, .. } = self.all(SortOrder::Ascend);
+        let RangeRequest { key, range_end, .. } = self.first_entry_request(SortOrder::Ascend);
         let need = Need::Read { key, range_end };
         self.gate.check(self.group, &self.from, need).await
     }
@@ -171,27 +175,28 @@ impl<B: Backend> WaitQueue<B> {
         revisions: &mut watch::Receiver<i64>,
         holder: Option<(Bytes, i64)>,
     ) -> Result<(), Status> {
-        let Some((key, known)) = holder else {
+        let Some((key, holder_revision)) = holder else {
             let any_entry = RangeRequest {
                 count_only: true,
-                ..self.all(SortOrder::None)
+                ..self.first_entry_request(SortOrder::None)
             };
             // `range_now` gives up on a range with many deleted keys. In that case any change in the group ends the wait.
-            let since = revisions.clone();
+            let revisions_at_start = revisions.clone();
             let is_free = |machine: &KvMachine| {
-                let now = machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
-                Some(match now {
+                let from_memory =
+                    machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
+                Some(match from_memory {
                     Some(found) => found.is_ok_and(|found| found.count == 0),
-                    None => matches!(since.has_changed(), Ok(false)),
+                    None => matches!(revisions_at_start.has_changed(), Ok(false)),
                 })
             };
             return self.wait_while(revisions, is_free).await;
         };
-        let is_held = |machine: &KvMachine| {
+        let is_holder_unchanged = |machine: &KvMachine| {
             let (_, modified) = machine.key_now(self.group, &key)?;
-            Some(modified == known)
+            Some(modified == holder_revision)
         };
-        self.wait_while(revisions, is_held).await
+        self.wait_while(revisions, is_holder_unchanged).await
     }
 
     /// Waits while `condition` holds for the group's local in-memory state. The condition returns `None` if it must
@@ -201,7 +206,7 @@ impl<B: Backend> WaitQueue<B> {
         revisions: &mut watch::Receiver<i64>,
         condition: impl Fn(&KvMachine) -> Option<bool>,
     ) -> Result<(), Status> {
-        let gone = |_| Status::from(BackendError::Elsewhere(self.group));
+        let group_removed = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
         let (tenant, mut pending_cost) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
@@ -210,17 +215,19 @@ impl<B: Backend> WaitQueue<B> {
                 Some(true) => {
                     // Check again after `LOOK_PERIOD`, even without a notification.
                     let changed = tokio::time::timeout(LOOK_PERIOD, revisions.changed()).await;
-                    changed.unwrap_or(Ok(())).map_err(gone)?;
+                    changed.unwrap_or(Ok(())).map_err(group_removed)?;
                 }
                 Some(false) => return Ok(()),
-                None => tokio::time::sleep(BUSY_PAUSE).await,
+                None => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
     /// Returns the first entry's key and value, which belong to the holder of the name.
     pub async fn first(&self) -> Result<(ResponseHeader, Option<KeyValue>), Status> {
-        let found = self.read(self.all(SortOrder::Ascend)).await?;
+        let found = self
+            .read(self.first_entry_request(SortOrder::Ascend))
+            .await?;
         Ok((
             found.header.unwrap_or_default(),
             found.kvs.into_iter().next(),
@@ -239,21 +246,27 @@ impl<B: Backend> WaitQueue<B> {
             ignore_lease: true,
             ..PutRequest::default()
         };
-        let done = self.txn(created(entry), Request::RequestPut(put)).await?;
-        Ok(done.header.filter(|_| done.succeeded))
+        let response = self
+            .txn(entry_exists(entry), Request::RequestPut(put))
+            .await?;
+        Ok(response.header.filter(|_| response.succeeded))
     }
 
     /// Deletes an entry.
     pub async fn resign(&self, entry: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.txn(created(entry), delete(entry)).await?.header)
+        Ok(self.txn(entry_exists(entry), delete(entry)).await?.header)
     }
 
     /// Deletes an entry, but only while it has a predecessor. Otherwise: 1. a client cancels its call; 2. it retries with the
     /// same lease, and gets the lock; 3. the first call deletes the entry, and another client gets the lock too.
     async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
-        while let Some(before) = self.predecessor(entry).await? {
-            let own = Request::RequestTxn(when(created(entry), delete(entry)));
-            if self.txn(created(&before), own).await?.succeeded {
+        while let Some(ahead) = self.predecessor(entry).await? {
+            let delete_own_entry = Request::RequestTxn(txn_if(entry_exists(entry), delete(entry)));
+            if self
+                .txn(entry_exists(&ahead), delete_own_entry)
+                .await?
+                .succeeded
+            {
                 break;
             }
         }
@@ -262,12 +275,12 @@ impl<B: Backend> WaitQueue<B> {
 
     /// Returns the entry directly ahead of `entry`.
     async fn predecessor(&self, entry: &QueueEntry) -> Result<Option<QueueEntry>, Status> {
-        let before = RangeRequest {
+        let earlier_entries = RangeRequest {
             max_create_revision: entry.revision - 1,
             keys_only: true,
-            ..self.all(SortOrder::Descend)
+            ..self.first_entry_request(SortOrder::Descend)
         };
-        let Some(found) = self.read(before).await?.kvs.pop() else {
+        let Some(found) = self.read(earlier_entries).await?.kvs.pop() else {
             return Ok(None);
         };
         Ok(Some(QueueEntry {
@@ -277,7 +290,7 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     /// Returns a request for the first entry of the queue, in the given order of creation.
-    fn all(&self, order: SortOrder) -> RangeRequest {
+    fn first_entry_request(&self, order: SortOrder) -> RangeRequest {
         let mut end = self.prefix.clone();
         if let Some(last) = end.last_mut() {
             *last += 1; // the byte after the final slash
@@ -295,11 +308,11 @@ impl<B: Backend> WaitQueue<B> {
     /// Runs a linearizable read.
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let group = self.group;
-        let needed = self.gate.barrier(group, false).await?;
+        let read_index = self.gate.barrier(group, false).await?;
         let read =
             self.gate
                 .read_counted(group, &self.from, move |machine, from, should_continue| {
-                    machine.range_while(group, needed, from, &request, should_continue)
+                    machine.range_while(group, read_index, from, &request, should_continue)
                 });
         let (mut response, _) = read.await?;
         self.gate.sign_for(group, &mut response.header);
@@ -307,7 +320,7 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
-        let txn = command::Request::Txn(when(compare, then));
+        let txn = command::Request::Txn(txn_if(compare, then));
         self.gate.propose(self.group, &self.from, txn).await
     }
 }
@@ -320,15 +333,15 @@ fn get(key: &Bytes) -> RangeRequest {
 }
 
 /// Returns a transaction that runs `then` if `compare` holds.
-fn when(compare: Compare, then: Request) -> TxnRequest {
+fn txn_if(compare: Compare, then: Request) -> TxnRequest {
     TxnRequest {
         compare: vec![compare],
-        success: only(then),
+        success: single_op(then),
         failure: Vec::new(),
     }
 }
 
-fn only(request: Request) -> Vec<RequestOp> {
+fn single_op(request: Request) -> Vec<RequestOp> {
     vec![RequestOp {
         request: Some(request),
     }]
@@ -342,7 +355,7 @@ fn delete(entry: &QueueEntry) -> Request {
 }
 
 /// Returns a comparison that holds if the entry still exists. With revision 0, it holds if the key is absent.
-fn created(entry: &QueueEntry) -> Compare {
+fn entry_exists(entry: &QueueEntry) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -375,17 +388,17 @@ impl<B: Backend> Waiter<B> {
         let mut revisions = queue.gate.backend().machine().news(queue.group);
         loop {
             revisions.mark_unchanged();
-            let Some(before) = queue.predecessor(entry).await? else {
+            let Some(ahead) = queue.predecessor(entry).await? else {
                 break;
             };
-            let is_taken = |machine: &KvMachine| {
-                let (created, _) = machine.key_now(queue.group, &before.key)?;
-                Some(created == before.revision)
+            let predecessor_exists = |machine: &KvMachine| {
+                let (create_revision, _) = machine.key_now(queue.group, &ahead.key)?;
+                Some(create_revision == ahead.revision)
             };
-            queue.wait_while(&mut revisions, is_taken).await?;
+            queue.wait_while(&mut revisions, predecessor_exists).await?;
         }
-        let own = queue.read(get(&entry.key)).await?;
-        let exists = own
+        let own_entry = queue.read(get(&entry.key)).await?;
+        let exists = own_entry
             .kvs
             .iter()
             .any(|kv| kv.create_revision == entry.revision);
@@ -393,7 +406,7 @@ impl<B: Backend> Waiter<B> {
             return Err(Status::unknown("mutex: session is expired")); // etcd's error for an expired lease
         }
         self.is_granted = true;
-        Ok((entry.clone(), own.header))
+        Ok((entry.clone(), own_entry.header))
     }
 }
 

@@ -85,17 +85,17 @@ impl<B: Backend> WatchService<B> {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<http::Response<Body>, Status> {
         // The binding ties the stream to the name by which its client chose the group.
-        let (binding, from) = Binding::of(&self.gate, &request)?;
+        let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
         // Wait until the replica can serve reads. Give up after one election without a leader, or if the stream must move.
-        let opened = tokio::select! {
+        let readiness = tokio::select! {
             biased;
-            opened = binding.gate.barrier_if_led(group, true) => opened,
+            readiness = binding.gate.barrier_if_led(group, true) => readiness,
             status = binding.gate.evicted(group) => Err(status),
         };
-        let opened = opened.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
-        opened.map_err(|status| {
+        let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
+        readiness.map_err(|status| {
             // etcd's client treats the text "no leader" as final, even if it did not require a leader.
             if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
@@ -111,7 +111,7 @@ impl<B: Backend> WatchService<B> {
             self.gate,
             dispatcher,
             binding,
-            from,
+            credentials,
             needs_leader,
             responses,
         );

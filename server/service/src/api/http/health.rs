@@ -33,22 +33,27 @@ const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// Returns the routes of the pages, which reach groups through `gate`.
 pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
-    let page = async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
-        &gate, &request,
-    ) {
-        Ok((Some(group), shows_node)) => metrics.group_page(group, shows_node).await,
-        Ok((None, _)) => metrics.page().await,
-        Err(status)
-            if matches!(
-                status.code(),
-                Code::PermissionDenied | Code::Unauthenticated
-            ) =>
-        {
-            audit_refusal(request.uri().path(), request.extensions());
-            StatusCode::FORBIDDEN.into_response()
-        }
-        Err(status) => (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response(),
-    };
+    let metrics_page =
+        async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
+            &gate, &request,
+        ) {
+            Ok((Some(group), includes_node_series)) => {
+                metrics.group_page(group, includes_node_series).await
+            }
+            Ok((None, _)) => metrics.page().await,
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated
+                ) =>
+            {
+                audit_refusal(request.uri().path(), request.extensions());
+                StatusCode::FORBIDDEN.into_response()
+            }
+            Err(status) => {
+                (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response()
+            }
+        };
     Router::new()
         .route("/version", on(METHODS, version))
         .route("/health", on(METHODS, health::<B>))
@@ -57,7 +62,7 @@ pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
         .route("/livez/{check}", on(METHODS, livez::<B>))
         .route("/readyz/{check}", on(METHODS, readyz::<B>))
         .route("/healthz", on(METHODS, livez::<B>))
-        .route("/metrics", any(page))
+        .route("/metrics", any(metrics_page))
         .with_state(gate)
 }
 
@@ -84,7 +89,7 @@ impl<'a> Query<'a> {
     }
 
     /// Returns whether the query contains the pair `wanted`, such as `serializable=true`.
-    fn has(self, wanted: &str) -> bool {
+    fn has_pair(self, wanted: &str) -> bool {
         self.0.split('&').any(|part| part == wanted)
     }
 }
@@ -99,14 +104,17 @@ fn metrics_scope<B: Backend>(
     let (metadata, extensions) = (metadata_of(request)?, request.extensions());
     let is_selected = gate
         .named(&metadata, extensions)
-        .is_ok_and(|named| named.is_some());
+        .is_ok_and(|group_ref| group_ref.is_some());
     let role = gate.check_role(extensions, Role::Read);
-    let shows_node = role.is_ok() && extensions.get::<PortGroup>().is_none();
+    let includes_node_series = role.is_ok() && extensions.get::<PortGroup>().is_none();
     match role {
         // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
-        Ok(()) => Ok((Some(gate.meant_by(&metadata, extensions)?), shows_node)),
+        Ok(()) => Ok((
+            Some(gate.meant_by(&metadata, extensions)?),
+            includes_node_series,
+        )),
         Err(_) => Ok((
             Some(gate.resolve(&metadata, extensions, || {})?.group),
             false,
@@ -132,7 +140,7 @@ pub(super) async fn group_health<B: Backend>(
     let counts = group.as_ref().ok().and_then(|group| gate.counts(*group));
     let check = async {
         let group = group?;
-        let is_serializable = query.has("serializable=true");
+        let is_serializable = query.has_pair("serializable=true");
         // Liveness probes use the local check, because a restart helps neither a slow disk nor a replica that waits
         // for its quorum.
         if is_serializable {
@@ -142,7 +150,7 @@ pub(super) async fn group_health<B: Backend>(
         }
         for kind in [AlarmType::Nospace, AlarmType::Corrupt] {
             let name = kind.as_str_name();
-            if has_alarm(gate, group, kind).await? && !query.has(&format!("exclude={name}")) {
+            if has_alarm(gate, group, kind).await? && !query.has_pair(&format!("exclude={name}")) {
                 return Err(Status::unavailable(format!("ALARM {name}")));
             }
         }
@@ -181,15 +189,15 @@ async fn has_alarm<B: Backend>(
     kind: AlarmType,
 ) -> Result<bool, Status> {
     gate.backend().check_local(group)?;
-    let raised = gate
+    let client_alarms = gate
         .ask(group, move |machine| machine.client_alarms(group))
         .await?;
-    let is_found = match kind {
+    let is_detected = match kind {
         AlarmType::Nospace => gate.is_full(group),
         AlarmType::Corrupt => gate.backend().machine().is_corrupt(group),
         AlarmType::None => false,
     };
-    Ok(is_found || raised.iter().any(|alarm| alarm.alarm == kind as i32))
+    Ok(is_detected || client_alarms.iter().any(|alarm| alarm.alarm == kind as i32))
 }
 
 /// Returns a response in the format of etcd's `/health`.

@@ -63,7 +63,8 @@ impl Metrics {
         let etcd = default.await.flatten().map(|(etcd, _)| etcd);
         let mut calls = Registry::default();
         self.calls.register(&mut calls);
-        self.with_node(vec![etcd.unwrap_or_default(), calls]).await
+        self.page_with_node_series(vec![etcd.unwrap_or_default(), calls])
+            .await
     }
 
     /// Returns the default group, if this node has a replica of it.
@@ -73,8 +74,8 @@ impl Metrics {
         self.node.events.term(group).map(|_| group)
     }
 
-    /// Returns the page of one group. The node's own series describe all groups, so they are included only if `shows_node`.
-    pub(crate) async fn group_page(&self, group: GroupId, shows_node: bool) -> Response {
+    /// Returns the page of one group. The node's own series describe all groups, so they are included only if `includes_node_series`.
+    pub(crate) async fn group_page(&self, group: GroupId, includes_node_series: bool) -> Response {
         let Some((etcd, counts)) = self.of_group(group).await else {
             return (
                 StatusCode::NOT_FOUND,
@@ -84,8 +85,8 @@ impl Metrics {
         };
         let mut calls = Registry::default();
         calls.register_collector(Box::new(Arc::clone(&counts.calls)));
-        if shows_node {
-            self.with_node(vec![etcd, calls]).await
+        if includes_node_series {
+            self.page_with_node_series(vec![etcd, calls]).await
         } else {
             encode([&etcd, &calls, &process()])
         }
@@ -104,9 +105,9 @@ impl Metrics {
     }
 
     /// Returns a page with the node's own series, and those in `others`.
-    async fn with_node(&self, others: Vec<Registry>) -> Response {
-        let mut counted = self.counted.lock().await;
-        if counted
+    async fn page_with_node_series(&self, others: Vec<Registry>) -> Response {
+        let mut cache = self.counted.lock().await;
+        if cache
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= COUNT_PERIOD)
         {
@@ -114,10 +115,10 @@ impl Metrics {
             let groups = groups
                 .map(|groups| self.groups(&groups))
                 .unwrap_or_default();
-            *counted = Some((Instant::now(), [groups, self.cluster.registry()]));
+            *cache = Some((Instant::now(), [groups, self.cluster.registry()]));
         }
         let (node, process) = (self.node(self.node.disk_space().await), process());
-        let groups = counted.iter().flat_map(|(_, groups)| groups);
+        let groups = cache.iter().flat_map(|(_, groups)| groups);
         encode(
             groups
                 .chain(&others)
@@ -132,8 +133,12 @@ impl Metrics {
     /// a replica of it, and otherwise on the node.
     async fn respond(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
-        let named = crate::groups::route::group_in_query(uri);
-        let group = named.map(|named| named.parse().and_then(|named| Ok(gate.find(named)?)));
+        let group_ref = crate::groups::route::group_in_query(uri);
+        let group = group_ref.map(|group_ref| {
+            group_ref
+                .parse()
+                .and_then(|group_ref| Ok(gate.find(group_ref)?))
+        });
         let group = match group.transpose() {
             Ok(group) => group,
             Err(status) => {
@@ -141,30 +146,30 @@ impl Metrics {
             }
         };
         // A node that runs as an etcd member serves only one group.
-        let sole = gate.mode().sole_group();
-        match (uri.path(), group.or(sole), self.default_group()) {
-            ("/metrics", Some(group), _) => self.group_page(group, sole.is_some()).await,
+        let sole_group = gate.mode().sole_group();
+        match (uri.path(), group.or(sole_group), self.default_group()) {
+            ("/metrics", Some(group), _) => self.group_page(group, sole_group.is_some()).await,
             ("/metrics", None, _) => self.page().await,
             ("/health", Some(group), _) | ("/health", None, Some(group)) => {
                 health::group_health(gate, Ok(group), query).await
             }
             ("/health", None, None) => health::as_json(health::check_node(gate)),
             (_, Some(group), _) => health::checks::page(gate, group, uri).await,
-            ("/livez", ..) => self.probe("/healthz"),
-            (path, ..) => self.probe(path),
+            ("/livez", ..) => self.node_check("/healthz"),
+            (path, ..) => self.node_check(path),
         }
     }
 
     /// Serves the liveness or readiness check of the node itself. `judge` evaluates the node's current health.
-    fn probe(&self, path: &str) -> Response {
+    fn node_check(&self, path: &str) -> Response {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
-        let obstacle = match path {
+        let failure = match path {
             "/healthz" => self.node.judge().disk.has_failed.then(failed),
             "/readyz" => self.node.judge().unready.map(|reason| reason.to_string()),
             _ => return StatusCode::NOT_FOUND.into_response(),
         };
-        match obstacle {
-            Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, obstacle).into_response(),
+        match failure {
+            Some(failure) => (StatusCode::SERVICE_UNAVAILABLE, failure).into_response(),
             None => "ok\n".into_response(),
         }
     }
@@ -172,47 +177,53 @@ impl Metrics {
     /// Returns the series that count this node's groups by their condition.
     fn groups(&self, groups: &[GroupSummary]) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
-        let mut sum = |name, help, of: &dyn Fn(&GroupSummary) -> u64| {
-            registry.register(name, help, gauge(groups.iter().map(of).sum()));
+        let mut register_sum = |name, help, value_of: &dyn Fn(&GroupSummary) -> u64| {
+            registry.register(name, help, gauge(groups.iter().map(value_of).sum()));
         };
         let bytes = |status: &GroupSummary| self.node.host.machine().bytes_now(status.group);
-        sum("groups", "Groups with a replica here", &|_| 1);
-        sum("groups_led", "Groups that this node leads", &|s| {
-            (s.leader == Some(self.node.about.node)).into()
+        register_sum("groups", "Groups with a replica here", &|_| 1);
+        register_sum("groups_led", "Groups that this node leads", &|summary| {
+            (summary.leader == Some(self.node.about.node)).into()
         });
-        sum(
+        register_sum(
             "groups_without_leader",
             "Groups whose replica here knows no leader",
-            &|s| s.leader.is_none().into(),
+            &|summary| summary.leader.is_none().into(),
         );
         // A resting group is a quiesced one.
-        sum("groups_resting", "Groups without work", &|s| {
-            s.is_resting.into()
+        register_sum("groups_resting", "Groups without work", &|summary| {
+            summary.is_resting.into()
         });
-        sum(
+        register_sum(
             "groups_halted",
             "Replicas that serve nothing until they have their state again",
-            &|s| s.is_halted.into(),
+            &|summary| summary.is_halted.into(),
         );
-        sum(
+        register_sum(
             "groups_corrupt",
             "Replicas with the CORRUPT alarm: their data differs from that of the other members",
-            &|s| self.node.host.machine().is_corrupt(s.group).into(),
+            &|summary| self.node.host.machine().is_corrupt(summary.group).into(),
         );
-        sum(
+        register_sum(
             "groups_near_quota",
             "Groups that take four fifths of their quota or more",
-            &|s| is_near_quota(bytes(s), self.node.gate.backend().group_quota(s.group)).into(),
+            &|summary| {
+                is_near_quota(
+                    bytes(summary),
+                    self.node.gate.backend().group_quota(summary.group),
+                )
+                .into()
+            },
         );
-        sum(
+        register_sum(
             "groups_bytes",
             "Bytes of keys and history, as quotas count them",
             &bytes,
         );
-        sum(
+        register_sum(
             "unapplied_entries",
             "Entries that are committed and not applied here",
-            &|s| s.unapplied,
+            &|summary| summary.unapplied,
         );
         let backend = self.node.gate.backend();
         // The results of the node's last health evaluation.
@@ -333,12 +344,12 @@ impl Metrics {
             "api_certificate_expiry_seconds",
             "peer_certificate_expiry_seconds",
         ];
-        for (name, end) in names.into_iter().zip(self.node.expiries()) {
-            if let Some(end) = end {
+        for (name, expiry) in names.into_iter().zip(self.node.expiries()) {
+            if let Some(expiry) = expiry {
                 registry.register(
                     name,
                     "When the certificate in use expires, since 1970",
-                    ConstGauge::new(end),
+                    ConstGauge::new(expiry),
                 );
             }
         }

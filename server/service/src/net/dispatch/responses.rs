@@ -14,7 +14,7 @@ use crate::net::forward::Forwarder;
 
 /// Returns the local response to a forwarded call, or an error if the local replica becomes unable to serve it first. The peer
 /// that forwarded the call can then try another member.
-pub(super) fn hosted(
+pub(super) fn serve_until_abandoned(
     reply: Reply,
     forwarder: Arc<Forwarder>,
     group: GroupId,
@@ -30,16 +30,16 @@ pub(super) fn hosted(
 }
 
 /// Refuses a call with `status`. The request is read first, because frames for an ended stream count as errors of the connection.
-pub(super) fn refused(
+pub(super) fn drain_and_refuse(
     request: Request<RequestBody>,
     method: Method,
-    open: Arc<OpenCall>,
+    open_call: Arc<OpenCall>,
     status: Status,
 ) -> Reply {
     let body = axum::body::Body::new(request.into_body());
     Box::pin(async move {
         if !method.has_request_stream() {
-            drop(read_message(body, &open).await);
+            drop(read_message(body, &open_call).await);
         }
         Ok(status.into_http())
     })

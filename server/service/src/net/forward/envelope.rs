@@ -32,9 +32,9 @@ pub(super) const DIRECTORY: &str = "multiraft-directory";
 pub(super) const OWN_PORT: &str = "multiraft-own-port";
 
 /// The overhead of a header, in addition to its name and value (RFC 9113 §6.5.2).
-const FIELD_BYTES: usize = 32;
+const FIELD_OVERHEAD_BYTES: usize = 32;
 /// An allowance for the pseudo-headers, and for the headers that are added as a call is sent.
-const ADDED_BYTES: usize = 512;
+const EXTRA_HEAD_BYTES: usize = 512;
 
 /// The parts of a client's identity that are not in its request's headers.
 pub(crate) struct Credentials {
@@ -73,12 +73,12 @@ impl Credentials {
             }
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
-        let port = head.extensions.get().map(|PortGroup(_)| "1".to_owned());
+        let own_port_flag = head.extensions.get().map(|PortGroup(_)| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),
             (CLIENT, Some(self.from.to_string())),
             (AUTHORITY, authority),
-            (OWN_PORT, port),
+            (OWN_PORT, own_port_flag),
         ] {
             if let Some(text) = text {
                 let value = text.try_into();
@@ -101,12 +101,12 @@ pub(super) fn head_bytes(head: &Parts) -> usize {
     let fields = head
         .headers
         .iter()
-        .map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
+        .map(|(name, value)| FIELD_OVERHEAD_BYTES + name.as_str().len() + value.len());
     let path = head
         .uri
         .path_and_query()
         .map_or(0, |path| path.as_str().len());
-    ADDED_BYTES + path + fields.sum::<usize>()
+    EXTRA_HEAD_BYTES + path + fields.sum::<usize>()
 }
 
 pub(super) fn has_token(headers: &HeaderMap) -> bool {

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
 use super::envelope::{AUTHORITY, CERTIFICATE, DIRECTORY, OWN_PORT};
-use super::{DECLINED, Forwarder, LAST_RESORT, LEADS, SICK, marked, with_metadata};
+use super::{DECLINED, Forwarder, LAST_RESORT, LEADS, SICK, with_flag, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
@@ -39,7 +39,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(200);
 #[derive(Default)]
 pub(super) struct VerifiedChains {
     /// The verifier that accepted the chains, and the time at which the cache was started.
-    by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
+    verified_by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
     bytes: usize,
 }
@@ -50,12 +50,12 @@ impl VerifiedChains {
         &mut self,
         verifier: &Arc<dyn ClientCertVerifier>,
     ) -> &mut HashMap<Vec<HeaderValue>, ClientCertificate> {
-        let holds = |(by, since): &(_, Instant)| {
-            Arc::ptr_eq(by, verifier) && since.elapsed() < VERIFIED_TTL
+        let is_current = |(verified_by, since): &(_, Instant)| {
+            Arc::ptr_eq(verified_by, verifier) && since.elapsed() < VERIFIED_TTL
         };
-        if !self.by.as_ref().is_some_and(holds) || self.bytes > MAX_VERIFIED_BYTES {
+        if !self.verified_by.as_ref().is_some_and(is_current) || self.bytes > MAX_VERIFIED_BYTES {
             *self = Self {
-                by: Some((Arc::clone(verifier), Instant::now())),
+                verified_by: Some((Arc::clone(verifier), Instant::now())),
                 ..Self::default()
             };
         }
@@ -74,7 +74,7 @@ impl Forwarder {
     ) -> Result<Option<GroupId>, Status> {
         request.extensions_mut().remove::<Arc<ResolvedCall>>(); // it was resolved without the client's identity
         self.check_forwarded(request, method)
-            .map_err(|status| marked(status, DECLINED))
+            .map_err(|status| with_flag(status, DECLINED))
     }
 
     fn check_forwarded<B>(
@@ -83,11 +83,11 @@ impl Forwarder {
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
         // A tunnel connects to any node with the expected id, even to one that was wiped and has unrelated groups.
-        let own = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
+        let own_directory_id = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
         if request
             .headers()
             .get(DIRECTORY)
-            .is_some_and(|sent| Some(sent) != own().as_ref())
+            .is_some_and(|sent| Some(sent) != own_directory_id().as_ref())
         {
             return Err(Status::unavailable(
                 "this node belongs to another directory, or to none",
@@ -110,12 +110,12 @@ impl Forwarder {
         if !method.is_etcd_api() && !request.headers().contains_key(GROUP_METADATA) {
             return Ok(None);
         }
-        let group = with_metadata(request, |metadata, known| {
+        let group = with_metadata(request, |metadata, extensions| {
             if is_page {
                 // A client with any role may request the pages of any group.
-                gate.meant_by(metadata, known)
+                gate.meant_by(metadata, extensions)
             } else {
-                gate.group_of(metadata, known)
+                gate.group_of(metadata, extensions)
             }
         })?;
         if request.headers().contains_key(OWN_PORT) {
@@ -127,7 +127,9 @@ impl Forwarder {
                 Fitness::Sick
             }
             // A drained node accepts data calls only as a last resort.
-            Fitness::Fit if method.is_forwardable() && self.has_drained(group) => Fitness::Waiting,
+            Fitness::Fit if method.is_forwardable() && self.is_drained_follower(group) => {
+                Fitness::Waiting
+            }
             fitness => fitness,
         };
         let round = if request.headers().contains_key(LAST_RESORT) {
@@ -146,7 +148,7 @@ impl Forwarder {
     }
 
     /// Returns whether the operator has drained this node, and this node does not lead the group.
-    fn has_drained(&self, group: GroupId) -> bool {
+    fn is_drained_follower(&self, group: GroupId) -> bool {
         self.node.host.is_drained() && self.node.events.leader(group) != Some(self.node.about.node)
     }
 
@@ -170,7 +172,7 @@ impl Forwarder {
         loop {
             let fitness = self.fitness_for_peers(group);
             if fitness != Fitness::Fit && method.is_repeatable() {
-                return marked(refusal(group, fitness), DECLINED);
+                return with_flag(refusal(group, fitness), DECLINED);
             }
             if fitness != Fitness::Fit && Box::pin(self.is_left_behind(group)).await {
                 return BackendError::Timeout.into();
@@ -216,9 +218,14 @@ impl Forwarder {
                 )
             });
         };
-        let known = self.verified.lock().chains(&verifier).get(&sent).cloned();
-        if let Some(known) = known.filter(|known| !known.valid_for().is_zero()) {
-            return Ok(Some(known));
+        let cached = self
+            .verified_chains
+            .lock()
+            .chains(&verifier)
+            .get(&sent)
+            .cloned();
+        if let Some(cached) = cached.filter(|cached| !cached.valid_for().is_zero()) {
+            return Ok(Some(cached));
         }
         let chain = with_metadata(request, |metadata, _| {
             let chain = metadata.get_all_bin(CERTIFICATE).iter();
@@ -228,9 +235,9 @@ impl Forwarder {
         let chain = chain.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let checked = certificates.verify(&chain);
         checked.map_err(|error| Status::unauthenticated(error.to_string()))?;
-        let certificate = chain.first().map(|own| ClientCertificate::read(own));
+        let certificate = chain.first().map(|leaf| ClientCertificate::read(leaf));
         if let Some(certificate) = certificate.clone() {
-            let mut cache = self.verified.lock();
+            let mut cache = self.verified_chains.lock();
             cache.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
             // Copy the values, because a header would keep the tunnel's whole receive buffer alive.
             let sent = sent
@@ -245,19 +252,19 @@ impl Forwarder {
     /// that it cannot reach.
     fn reaches_leader(&self, group: GroupId) -> bool {
         let events = &self.node.events;
-        let is_near =
+        let is_reachable =
             |leader| leader == self.node.about.node || events.connected().contains(&leader);
-        events.leader(group).is_some_and(is_near)
+        events.leader(group).is_some_and(is_reachable)
     }
 }
 
 /// Returns the status that declines a forwarded call, with headers that give the peer the replica's fitness.
 pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
-    let for_now = || marked(BackendError::NoLeader.into(), LAST_RESORT);
+    let last_resort_only = || with_flag(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {
-        Fitness::Fit | Fitness::Waiting => for_now(),
-        Fitness::FullLeader => marked(marked(for_now(), SICK), LEADS),
-        Fitness::Sick => marked(for_now(), SICK),
+        Fitness::Fit | Fitness::Waiting => last_resort_only(),
+        Fitness::FullLeader => with_flag(with_flag(last_resort_only(), SICK), LEADS),
+        Fitness::Sick => with_flag(last_resort_only(), SICK),
         Fitness::Unable => BackendError::Elsewhere(group).into(),
     }
 }

@@ -36,14 +36,14 @@ pub(super) struct Offer<'a> {
     client: Credentials,
     /// The call's share of its client's memory budget.
     call: &'a OpenCall,
-    began: Instant,
+    started_at: Instant,
     /// Tracks a KV call, so that a slow member is tried later next time.
     attempt: Option<Attempt<'a>>,
 }
 
 /// The outcome of one pass over a route.
-pub(super) enum Offered {
-    Taken(Response<Body>),
+pub(super) enum OfferOutcome {
+    Accepted(Response<Body>),
     /// A member may accept the call soon.
     Retry,
     /// No member is better than this node.
@@ -51,8 +51,8 @@ pub(super) enum Offered {
 }
 
 /// The result of offering a call to one member.
-enum Reply {
-    Taken(Response<Body>),
+enum MemberReply {
+    Accepted(Response<Body>),
     Declined(Fitness),
     /// The member has stopped responding. The call is safe to repeat.
     Overdue,
@@ -73,7 +73,7 @@ impl<'a> Offer<'a> {
             method,
             client,
             call,
-            began: Instant::now(),
+            started_at: Instant::now(),
             attempt: None,
         }
     }
@@ -88,46 +88,51 @@ impl<'a> Offer<'a> {
     /// 1. the leader dies, and its forwarded watches end;
     /// 2. the client resumes them at once, during the election;
     /// 3. etcd's client treats "no leader" as final, and a Kubernetes API server lists all its objects again.
-    pub async fn make(&mut self, route: &Route) -> Result<Offered, Status> {
+    pub async fn make(&mut self, route: &Route) -> Result<OfferOutcome, Status> {
         let Some(mut head) = self.outgoing(route)? else {
             return self
-                .falls_back(route)
-                .then_some(Offered::Local)
-                .ok_or_else(without_tls);
+                .is_handled_locally(route)
+                .then_some(OfferOutcome::Local)
+                .ok_or_else(tls_required_error);
         };
         let lane = self.lane(&head)?;
         // After the timeout, the call is not retried any more.
-        let is_last = self.began.elapsed() > ROUTE_TIMEOUT;
+        let has_timed_out = self.started_at.elapsed() > ROUTE_TIMEOUT;
         let (mut declined, mut is_overdue) = (Vec::new(), false);
         for member in &route.members {
             match self.try_member(route, member, &head, lane).await? {
-                Reply::Taken(response) => return Ok(Offered::Taken(response)),
-                Reply::Declined(fitness) => declined.push((member.0, fitness)),
-                Reply::Overdue => is_overdue = true,
+                MemberReply::Accepted(response) => return Ok(OfferOutcome::Accepted(response)),
+                MemberReply::Declined(fitness) => declined.push((member.0, fitness)),
+                MemberReply::Overdue => is_overdue = true,
             }
         }
         let is_electing = declined
             .iter()
             .any(|(_, fitness)| *fitness == Fitness::Waiting);
-        if is_electing && !is_last && self.is_stream() && head.headers.contains_key(NEEDS_LEADER) {
-            return Ok(Offered::Retry);
+        if is_electing
+            && !has_timed_out
+            && self.is_stream()
+            && head.headers.contains_key(NEEDS_LEADER)
+        {
+            return Ok(OfferOutcome::Retry);
         }
         head.headers
             .insert(LAST_RESORT, HeaderValue::from_static("1"));
-        let own = self.own_fitness(route);
-        for node in last_resorts(own, declined) {
+        let local_fitness = self.own_fitness(route);
+        for node in last_resorts(local_fitness, declined) {
             if let Some(member) = route.members.iter().find(|member| member.0 == node)
-                && let Reply::Taken(response) = self.try_member(route, member, &head, lane).await?
+                && let MemberReply::Accepted(response) =
+                    self.try_member(route, member, &head, lane).await?
             {
-                return Ok(Offered::Taken(response));
+                return Ok(OfferOutcome::Accepted(response));
             }
         }
-        if own == Fitness::Unable && !is_last && (route.is_recorded || is_overdue) {
-            Ok(Offered::Retry)
-        } else if self.falls_back(route) {
-            Ok(Offered::Local)
+        if local_fitness == Fitness::Unable && !has_timed_out && (route.is_recorded || is_overdue) {
+            Ok(OfferOutcome::Retry)
+        } else if self.is_handled_locally(route) {
+            Ok(OfferOutcome::Local)
         } else {
-            Err(unreachable(route.group.as_ref(), &route.members))
+            Err(no_member_error(route.group.as_ref(), &route.members))
         }
     }
 
@@ -139,7 +144,7 @@ impl<'a> Offer<'a> {
 
     /// Returns whether this node handles a call that no member accepts. If the directory (the cluster's metadata) has no record
     /// of the group, the local error is the most informative.
-    fn falls_back(&self, route: &Route) -> bool {
+    fn is_handled_locally(&self, route: &Route) -> bool {
         self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
     }
 
@@ -151,8 +156,8 @@ impl<'a> Offer<'a> {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
         }
         let is_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
-        let may_leave = forwarder.has_peer_tls || !(is_secret && forwarder.node.about.has_tls);
-        may_leave
+        let may_forward = forwarder.has_peer_tls || !(is_secret && forwarder.node.about.has_tls);
+        may_forward
             .then(|| envelope::outgoing(&self.head, headers, group))
             .transpose()
     }
@@ -169,7 +174,7 @@ impl<'a> Offer<'a> {
                 "multiraft: the call's headers and certificates have {bytes} bytes, and at most {LARGE_HEAD_BYTES} are forwarded: \
                  shorten the certificate chain"
             )))
-        } else if !self.call.may_hold(bytes) {
+        } else if !self.call.try_reserve_if_large(bytes) {
             Err(BackendError::Busy.into())
         } else if bytes > USUAL_HEAD_BYTES {
             Ok(Lane::LargeHeads)
@@ -186,21 +191,21 @@ impl<'a> Offer<'a> {
         (peer, address): &(NodeId, PeerAddress),
         head: &Parts,
         lane: Lane,
-    ) -> Result<Reply, BackendError> {
+    ) -> Result<MemberReply, BackendError> {
         if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
             let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
                 .get_or_insert_with(|| attempts.begin(group, *peer))
                 .pass_to(*peer);
         }
-        let called = async {
+        let calling = async {
             let connection = self
                 .forwarder
                 .agent
                 .links
                 .connect((*peer, lane), address)
                 .await?;
-            let (body, start) = self.upload.offer();
+            let (body, body_sender) = self.upload.offer();
             let request = Request::from_parts(head.clone(), body);
             // `try_call` gives up as soon as the peer counts as down.
             let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
@@ -208,32 +213,32 @@ impl<'a> Offer<'a> {
             } else {
                 connection.call(request).await?
             };
-            Ok((response, start))
+            Ok((response, body_sender))
         };
-        let (response, start) = match called.await {
-            Ok(called) => called,
-            Err(CallFailure::NotSent) => return Ok(Reply::Declined(Fitness::Unable)),
-            Err(CallFailure::Overdue) => return Ok(Reply::Overdue),
+        let (response, body_sender) = match calling.await {
+            Ok(calling) => calling,
+            Err(CallFailure::NotSent) => return Ok(MemberReply::Declined(Fitness::Unable)),
+            Err(CallFailure::Overdue) => return Ok(MemberReply::Overdue),
             Err(CallFailure::Lost) => return Err(BackendError::Timeout),
         };
         if response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE {
-            return Ok(Reply::Declined(Fitness::Unable)); // a member of an earlier release
+            return Ok(MemberReply::Declined(Fitness::Unable)); // a member of an earlier release
         }
-        if let Some(fitness) = declined_as(response.headers(), self.method) {
-            return Ok(Reply::Declined(fitness));
+        if let Some(fitness) = declined_fitness(response.headers(), self.method) {
+            return Ok(MemberReply::Declined(fitness));
         }
         if let Some(attempt) = self.attempt.take()
             && code_in(response.headers()) != Some(Code::Unavailable)
         {
             attempt.succeed();
         }
-        self.upload.start(start);
-        Ok(Reply::Taken(response))
+        self.upload.start(body_sender);
+        Ok(MemberReply::Accepted(response))
     }
 }
 
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
-fn declined_as(headers: &HeaderMap, method: Method) -> Option<Fitness> {
+fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
         // A lock or an election may have entered its wait queue before the replica left, so it must not be repeated.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
@@ -248,23 +253,23 @@ fn declined_as(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     }
 }
 
-fn without_tls() -> Status {
+fn tls_required_error() -> Status {
     Status::failed_precondition(
         "multiraft: a token or password cannot be passed on between nodes without TLS: give the nodes peer certificates, or ask a \
          node that has the group",
     )
 }
 
-fn unreachable(group: Option<&GroupRef>, members: &[(NodeId, PeerAddress)]) -> Status {
+fn no_member_error(group: Option<&GroupRef>, members: &[(NodeId, PeerAddress)]) -> Status {
     let nodes: Vec<u32> = members.iter().map(|(node, _)| node.get()).collect();
     let nodes = multiraft_server_cluster::list(&nodes);
-    let why = match group {
+    let reason = match group {
         Some(group) => {
             format!("no node of group {group} takes the call from this node (asked: {nodes})")
         }
         None => format!("node {nodes} does not take the call from this node"),
     };
-    BackendError::Unavailable(why).into()
+    BackendError::Unavailable(reason).into()
 }
 
 #[cfg(test)]
@@ -272,7 +277,7 @@ mod tests {
     use multiraft_engine::types::GroupId;
 
     use super::super::hosting::refusal;
-    use super::super::marked;
+    use super::super::with_flag;
     use super::*;
 
     #[test]
@@ -283,9 +288,9 @@ mod tests {
             Fitness::Sick,
             Fitness::Unable,
         ] {
-            let status = marked(refusal(GroupId(7), fitness), DECLINED);
+            let status = with_flag(refusal(GroupId(7), fitness), DECLINED);
             let headers = status.metadata().clone().into_headers();
-            assert_eq!(declined_as(&headers, Method::of("")), Some(fitness));
+            assert_eq!(declined_fitness(&headers, Method::of("")), Some(fitness));
         }
     }
 }

@@ -35,17 +35,17 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 /// The error with which this node aborted a client's request stream. The member sees only a reset, which looks like
 /// a lost tunnel.
 #[derive(Clone, Default)]
-pub(super) struct Refusal(Arc<OnceLock<Status>>);
+pub(super) struct UploadError(Arc<OnceLock<Status>>);
 
-impl Refusal {
+impl UploadError {
     /// Wraps a request body so that its error is recorded. As in tonic, a cancellation counts as a normal end.
-    fn watch(&self, body: Body) -> Body {
-        let refusal = self.clone();
+    fn record_errors(&self, body: Body) -> Body {
+        let upload_error = self.clone();
         let frames = BodyStream::new(body).scan((), move |(), frame| {
             ready(
                 match frame.map_err(|error| Status::from_error(error.into_inner())) {
                     Err(status) if status.code() == Code::Cancelled => None,
-                    Err(status) => Some(Err(refusal.0.get_or_init(|| status).clone())),
+                    Err(status) => Some(Err(upload_error.0.get_or_init(|| status).clone())),
                     frame => Some(frame),
                 },
             )
@@ -65,7 +65,7 @@ pub(super) enum Upload {
     /// A bidirectional stream, which is held back until a member has accepted the call.
     Duplex(Body),
     /// A client stream. Its receiver responds only at the end, so it can be offered only to the first member.
-    Once(Body),
+    ClientStream(Body),
 }
 
 impl Upload {
@@ -73,14 +73,14 @@ impl Upload {
         body: Body,
         method: Method,
         call: &OpenCall,
-        refusal: &Refusal,
+        upload_error: &UploadError,
     ) -> Result<Self, Status> {
         Ok(match method.shape {
             Shape::Unary | Shape::Responses => {
                 Self::Message(request_body::read_message(body, call).await?)
             }
-            Shape::Duplex => Self::Duplex(refusal.watch(body)),
-            Shape::Upload => Self::Once(refusal.watch(body)),
+            Shape::Duplex => Self::Duplex(upload_error.record_errors(body)),
+            Shape::Upload => Self::ClientStream(upload_error.record_errors(body)),
         })
     }
 
@@ -88,13 +88,13 @@ impl Upload {
     pub fn offer(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
         match self {
             Self::Message(message) => (message.clone().into(), None),
-            Self::Once(body) => (std::mem::take(body), None),
+            Self::ClientStream(body) => (std::mem::take(body), None),
             Self::Duplex(_) => {
-                let (start, started) = oneshot::channel::<Body>();
-                let frames = started.map(|body| BodyStream::new(body.unwrap_or_default()));
+                let (body_sender, body_receiver) = oneshot::channel::<Body>();
+                let frames = body_receiver.map(|body| BodyStream::new(body.unwrap_or_default()));
                 (
                     Body::new(StreamBody::new(frames.flatten_stream())),
-                    Some(start),
+                    Some(body_sender),
                 )
             }
         }
@@ -110,7 +110,7 @@ impl Upload {
     pub fn into_body(self) -> Body {
         match self {
             Self::Message(message) => message.into(),
-            Self::Duplex(body) | Self::Once(body) => body,
+            Self::Duplex(body) | Self::ClientStream(body) => body,
         }
     }
 }
@@ -127,7 +127,7 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 pub(super) async fn relay(
     response: Response<Body>,
     (method, protocol): (Method, Protocol),
-    refusal: Refusal,
+    upload_error: UploadError,
     (admission, group): (&Admission, GroupId),
 ) -> Result<Response<Body>, Status> {
     let (mut head, body) = response.into_parts();
@@ -137,7 +137,7 @@ pub(super) async fn relay(
     }
     let mut frames = BodyStream::new(body).map(move |frame| {
         frame.map(copied).map_err(|_| {
-            refusal.or(if method.has_response_stream() {
+            upload_error.or(if method.has_response_stream() {
                 BackendError::Unavailable(
                     "the node that served the stream is no longer reached".to_owned(),
                 )
@@ -160,17 +160,17 @@ pub(super) async fn relay(
         let bytes = first
             .as_ref()
             .and_then(Frame::data_ref)
-            .map_or(0, |data| held_bytes(data, protocol));
-        let charged = charge(admission, group, bytes).await;
+            .map_or(0, |data| max_buffered_bytes(data, protocol));
+        let reservation = charge(admission, group, bytes).await;
         // A write has taken effect, so its error must not invite a retry.
-        if let Some(charged) = charged.map_err(|busy| {
+        if let Some(reservation) = reservation.map_err(|busy| {
             if method.is_repeatable() {
                 busy
             } else {
                 response_too_large()
             }
         })? {
-            head.extensions.insert(charged);
+            head.extensions.insert(reservation);
         }
         stream::iter(first.map(Ok)).chain(frames).right_stream()
     };
@@ -190,7 +190,7 @@ pub(super) async fn relay(
 }
 
 /// Returns the maximum number of bytes that this node buffers of a unary response that begins with `first`.
-fn held_bytes(first: &[u8], protocol: Protocol) -> usize {
+fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
     // The buffered bytes are bounded by twice the flow-control window of a call.
     let window = 2 * CALL_WINDOW_BYTES as usize;
     let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
@@ -209,8 +209,8 @@ async fn charge(
     bytes: usize,
 ) -> Result<Option<ResponseReservation>, Status> {
     let budget = &admission.responses;
-    if let Ok(held) = budget.hold(group, bytes) {
-        return Ok(held);
+    if let Ok(reservation) = budget.hold(group, bytes) {
+        return Ok(reservation);
     }
     let reservation = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
     let mut reservation = Box::pin(reservation)
@@ -230,7 +230,7 @@ async fn charge_while_unread(
     budget: ResponseBudget,
     group: GroupId,
 ) {
-    let end = loop {
+    let final_status = loop {
         let frame = tokio::select! {
             frame = frames.next() => frame,
             () = client.closed() => return,
@@ -246,12 +246,12 @@ async fn charge_while_unread(
             continue;
         };
         // The client is not reading. Reserve memory for what the tunnel may buffer, or else end the stream.
-        let Some(_unread) = budget.room_for(group, 2 * STREAM_WINDOW_BYTES as usize) else {
-            let why = "the stream was not read, and its memory is needed";
-            break BackendError::Unavailable(why.to_owned()).into();
+        let Some(_reservation) = budget.room_for(group, 2 * STREAM_WINDOW_BYTES as usize) else {
+            let reason = "the stream was not read, and its memory is needed";
+            break BackendError::Unavailable(reason.to_owned()).into();
         };
         drop(client.send(frame).await);
     };
     drop(frames);
-    drop(client.send(Err(end)).await);
+    drop(client.send(Err(final_status)).await);
 }

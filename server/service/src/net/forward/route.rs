@@ -71,8 +71,8 @@ impl Forwarder {
                 return self.route_to_node(metadata, extensions, method);
             }
             if is_joining {
-                let why = "this node is not enrolled yet: ask another node".to_owned();
-                return Err(BackendError::Unavailable(why).into());
+                let reason = "this node is not enrolled yet: ask another node".to_owned();
+                return Err(BackendError::Unavailable(reason).into());
             }
             let call = self.node.gate.resolve(metadata, extensions, || {});
             let group = call.map(|call| call.group);
@@ -149,7 +149,7 @@ impl Forwarder {
         let record = id
             .and_then(|id| catalog.group(id.0))
             .filter(|record| is_live(record));
-        let own = id.map_or(Fitness::Unable, |id| {
+        let local_fitness = id.map_or(Fitness::Unable, |id| {
             match self.fitness_for(method, id, record) {
                 // This replica would refuse the call, and may be the only one without a leader.
                 Fitness::Fit
@@ -160,7 +160,7 @@ impl Forwarder {
                 fitness => fitness,
             }
         });
-        if serves_here(self.node.about.node, own, record) {
+        if serves_here(self.node.about.node, local_fitness, record) {
             return None;
         }
         if id.is_some_and(|id| events.is_in_conflict(id)) {
@@ -174,7 +174,7 @@ impl Forwarder {
         }
         // If the id is unknown, no check has compared the requested group with the one in the client's certificate yet.
         let group = self
-            .sole_name(metadata, extensions)
+            .agreed_group_ref(metadata, extensions)
             .ok()?
             .or(id.map(GroupRef::Id))?;
         Some(ForwardTarget::Nodes(Route {
@@ -213,11 +213,11 @@ impl Forwarder {
         catalog: &Catalog,
     ) -> Members {
         let events = &self.node.events;
-        let located =
+        let with_address =
             |node: NodeId| Some((node, address(&catalog.node(node.get())?.raft_address)?));
         let mut members = match (record, id) {
             (Some(record), _) => other_voters(record, self.node.about.node)
-                .filter_map(located)
+                .filter_map(with_address)
                 .collect(),
             (None, Some(id)) => events.other_data_members(id),
             (None, None) => self.members_of_all_groups(), // names are part of a group's data, which a witness never has
@@ -227,7 +227,8 @@ impl Forwarder {
             is_down: self.agent.links.is_down(node, address),
             // The member was slow recently, or the operator has put its node into maintenance.
             is_late: id.is_some_and(|id| self.node.gate.backend().attempts.is_late(id, node))
-                || (catalog.node(node.get())).is_some_and(|it| it.wish() == Wish::Maintenance),
+                || (catalog.node(node.get()))
+                    .is_some_and(|node_record| node_record.wish() == Wish::Maintenance),
             is_near: match record.and(catalog.node(node.get())) {
                 Some(other) => other.zone == self.node.gate.settings().zone,
                 None => events.connected().contains(&node),
@@ -260,23 +261,24 @@ impl Forwarder {
             catalog.group(group.0).is_none() && self.fitness(*group) == Fitness::Unable
         };
         if events.groups().iter().any(is_unknown) {
-            let why = "this node has replicas whose names it does not know yet: ask another node";
-            return Err(BackendError::Unavailable(why.to_owned()).into());
+            let reason =
+                "this node has replicas whose names it does not know yet: ask another node";
+            return Err(BackendError::Unavailable(reason.to_owned()).into());
         }
         Ok(())
     }
 
     fn members_of_all_groups(&self) -> Members {
         let mut list = self.members_of_all_groups.lock();
-        list.take_if(|(made, _)| made.elapsed() > MEMBER_CACHE_TTL);
-        let make = || (Instant::now(), self.node.events.remote_data_members());
-        list.get_or_insert_with(make).1.clone()
+        list.take_if(|(listed_at, _)| listed_at.elapsed() > MEMBER_CACHE_TTL);
+        let list_members = || (Instant::now(), self.node.events.remote_data_members());
+        list.get_or_insert_with(list_members).1.clone()
     }
 
     /// Returns the group id or name on which a request and its client's certificate agree, or `None` if they differ.
     ///
     /// This node's routes apply. The member may have another default group, and other domains.
-    fn sole_name(
+    fn agreed_group_ref(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,

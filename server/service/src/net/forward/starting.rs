@@ -18,31 +18,31 @@ use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{DECLINED, marked};
+use super::{DECLINED, with_flag};
 use crate::methods::Method;
 use crate::net::dispatch::builders;
 
 /// Declines all calls until the dispatcher takes over the transport's tunnels. The peers then dial again.
 pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
-    let ((stop, stopped), mut open) = (watch::channel(()), JoinSet::new());
+    let ((stop, stopped), mut connections) = (watch::channel(()), JoinSet::new());
     while let Some(tunnel) = tunnels.recv().await {
-        open.spawn(serve(tunnel.stream, stopped.clone()));
+        connections.spawn(serve(tunnel.stream, stopped.clone()));
     }
     drop(stop);
-    while open.join_next().await.is_some() {}
+    while connections.join_next().await.is_some() {}
 }
 
 async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
     // The second builder has the HTTP settings for tunnels.
     let [_, builder] = builders(u32::MAX);
     let builder = builder.http2_only();
-    let served = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
-    let mut served = Box::pin(served);
+    let connection = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
+    let mut connection = Box::pin(connection);
     let ended = tokio::select! {
-        ended = served.as_mut() => ended,
+        ended = connection.as_mut() => ended,
         _ = stopped.changed() => {
-            served.as_mut().graceful_shutdown();
-            served.await
+            connection.as_mut().graceful_shutdown();
+            connection.await
         }
     };
     if let Err(error) = ended {
@@ -55,7 +55,7 @@ async fn decline(mut request: Request<Incoming>) -> Result<Response<Body>, Infal
     if !Method::of(request.uri().path()).has_request_stream() {
         while let Some(Ok(_)) = request.frame().await {}
     }
-    Ok(marked(Status::unavailable("the node is starting"), DECLINED).into_http())
+    Ok(with_flag(Status::unavailable("the node is starting"), DECLINED).into_http())
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Traces;
 
-const PERIOD: Duration = Duration::from_secs(1);
+const EXPORT_PERIOD: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a lazily connected channel to a collector. With https, the collector's certificate must be from a CA
@@ -56,7 +56,7 @@ pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
     };
     let mut is_failing = false;
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(EXPORT_PERIOD).await;
         let spans: Vec<_> = traces.take_new().into_iter().flat_map(spans).collect();
         if spans.is_empty() {
             continue;
@@ -84,7 +84,7 @@ pub async fn export(traces: &Traces, node: NodeId, collector: Channel) {
 /// Returns the spans of a request's stages, and their parent span.
 fn spans(request: SlowRequest) -> Vec<Span> {
     let span_id = || rand::random::<[u8; 8]>().to_vec();
-    let mut whole = Span {
+    let mut parent = Span {
         trace_id: rand::random::<[u8; 16]>().to_vec(),
         span_id: span_id(),
         name: request.call,
@@ -100,20 +100,20 @@ fn spans(request: SlowRequest) -> Vec<Span> {
     };
     let mut spans = Vec::new();
     for stage in request.stages {
-        let begin = whole.end_time_unix_nano;
-        whole.end_time_unix_nano += stage.micros * 1000;
+        let begin = parent.end_time_unix_nano;
+        parent.end_time_unix_nano += stage.micros * 1000;
         spans.push(Span {
-            trace_id: whole.trace_id.clone(),
+            trace_id: parent.trace_id.clone(),
             span_id: span_id(),
-            parent_span_id: whole.span_id.clone(),
+            parent_span_id: parent.span_id.clone(),
             name: stage.name,
             kind: SpanKind::Internal.into(),
             start_time_unix_nano: begin,
-            end_time_unix_nano: whole.end_time_unix_nano,
+            end_time_unix_nano: parent.end_time_unix_nano,
             ..Span::default()
         });
     }
-    spans.push(whole);
+    spans.push(parent);
     spans
 }
 

@@ -76,8 +76,12 @@ impl GroupSelection {
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
     let mut domains = domains.filter(|domain| *domain != LOCALHOST);
-    let find = |name: &str| domains.clone().find(|d| d.eq_ignore_ascii_case(name));
-    let preferred = find(&peer.host).or_else(|| find(shared_domain?));
+    let find_domain = |name: &str| {
+        domains
+            .clone()
+            .find(|domain| domain.eq_ignore_ascii_case(name))
+    };
+    let preferred = find_domain(&peer.host).or_else(|| find_domain(shared_domain?));
     preferred
         .or_else(|| is_loopback(&peer.host).then_some(LOCALHOST))
         .or_else(|| domains.next())

@@ -43,7 +43,7 @@ struct Proposed<R> {
     id: i64,
     task: JoinHandle<RenewalResult>,
     /// A lower bound for the time at which the leader applies the renewal.
-    began: Instant,
+    proposed_at: Instant,
     /// The number of requests that wait for this renewal.
     requests: usize,
     reservation: Option<R>,
@@ -58,9 +58,9 @@ impl<R> Drop for Proposed<R> {
 impl<R> Renewals<R> {
     /// Adds a request. It joins an unfinished renewal of the same lease if there is one.
     fn add(&mut self, id: i64, reservation: Option<R>) {
-        let is_open =
+        let is_unfinished_renewal =
             |proposed: &&mut Proposed<R>| proposed.id == id && !proposed.task.is_finished();
-        if let Some(proposed) = self.proposed.iter_mut().find(is_open) {
+        if let Some(proposed) = self.proposed.iter_mut().find(is_unfinished_renewal) {
             proposed.requests += 1;
             return;
         }
@@ -68,11 +68,11 @@ impl<R> Renewals<R> {
     }
 
     fn enqueue(&mut self, id: i64, requests: usize, reservation: Option<R>) {
-        let times = self.request_counts.entry(id).or_default();
-        if *times == 0 {
+        let request_count = self.request_counts.entry(id).or_default();
+        if *request_count == 0 {
             self.waiting.push_back((id, reservation));
         }
-        *times += requests;
+        *request_count += requests;
     }
 
     /// Waits for the oldest proposal, and returns its result with the number of responses to send.
@@ -84,17 +84,17 @@ impl<R> Renewals<R> {
             let text = format!("the lease may have been renewed: {error}");
             Err(Status::internal(text))
         });
-        let mut done = self.proposed.pop_front()?;
+        let mut finished = self.proposed.pop_front()?;
         if let Ok(renewed) = &mut result
             && renewed.ttl > 0
         {
-            renewed.ttl = seconds_left(renewed.ttl, done.began.elapsed());
+            renewed.ttl = seconds_left(renewed.ttl, finished.proposed_at.elapsed());
             if renewed.ttl <= 0 {
-                self.enqueue(done.id, done.requests, done.reservation.take());
+                self.enqueue(finished.id, finished.requests, finished.reservation.take());
                 return Some((result, 0));
             }
         }
-        Some((result, done.requests))
+        Some((result, finished.requests))
     }
 }
 
@@ -102,8 +102,8 @@ impl<R> Renewals<R> {
 /// waited for a leader or behind a slower renewal.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
     // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. The time beyond that margin is rounded up.
-    let lost = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
-    ttl.saturating_sub_unsigned(lost.as_secs() + u64::from(lost.subsec_nanos() > 0))
+    let expired_time = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
+    ttl.saturating_sub_unsigned(expired_time.as_secs() + u64::from(expired_time.subsec_nanos() > 0))
 }
 
 /// Returns `requests`, delayed by awaiting `charge` once for each batch of [`REQUESTS_PER_CHARGE`].
@@ -114,12 +114,12 @@ pub(super) fn rate_limited<T, F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let mut read = 0_usize;
+    let mut requests_read = 0_usize;
     requests.then(move |request| {
-        read += 1;
+        requests_read += 1;
         // Wait in a separate task. The stream of a client that reads no responses is not polled, and would block its group's
         // wait queue.
-        let charging = read
+        let charging = requests_read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
         async move {
@@ -154,7 +154,7 @@ pub(super) async fn keep_alive<F, R>(
         {
             renewals.proposed.push_back(Proposed {
                 id,
-                began: Instant::now(),
+                proposed_at: Instant::now(),
                 task: tokio::spawn(renew(id)),
                 requests: renewals.request_counts.remove(&id).unwrap_or_default(),
                 reservation,
@@ -164,14 +164,14 @@ pub(super) async fn keep_alive<F, R>(
             return;
         }
         // The memory for one more waiting lease.
-        let next = reserve(0);
+        let next_reservation = reserve(0);
         let may_read = has_more_requests
-            && (next.is_some() || renewals.proposed.is_empty())
+            && (next_reservation.is_some() || renewals.proposed.is_empty())
             && renewals.waiting.len() < MAX_LEASES;
-        let (result, times) = tokio::select! {
+        let (result, request_count) = tokio::select! {
             request = requests.next(), if may_read => match request {
                 Some(Ok(request)) => {
-                    renewals.add(request.id, next);
+                    renewals.add(request.id, next_reservation);
                     continue;
                 }
                 Some(Err(status)) => (Err(status), 1),
@@ -183,7 +183,7 @@ pub(super) async fn keep_alive<F, R>(
             Some(completed) = renewals.next() => completed,
             () = responses.closed() => return,
         };
-        for _ in 0..times {
+        for _ in 0..request_count {
             if responses.send(result.clone()).await.is_err() || result.is_err() {
                 return;
             }

@@ -34,7 +34,7 @@ pub(super) struct Backlogs(Mutex<Registry>);
 
 #[derive(Debug, Default)]
 struct Registry {
-    all: Vec<Weak<Mutex<Backlog>>>,
+    backlogs: Vec<Weak<Mutex<Backlog>>>,
     last_eviction: Option<Instant>,
 }
 
@@ -45,7 +45,7 @@ struct Backlog {
     /// The unsent events of the current response.
     events: Bytes,
     /// The status for the trailers, until they are sent.
-    end: Option<Status>,
+    final_status: Option<Status>,
     /// When HTTP/2 took the last piece, unless it has asked for another one since.
     blocked_since: Option<Instant>,
 }
@@ -68,16 +68,16 @@ impl Backlogs {
         let backlog = Arc::new(Mutex::new(Backlog {
             responses: Some(responses),
             events: Bytes::new(),
-            end: None,
+            final_status: None,
             blocked_since: None,
         }));
-        let all = &mut self.0.lock().all;
+        let backlogs = &mut self.0.lock().backlogs;
         // Remove ended streams before the vector grows. The spare capacity keeps these scans rare.
-        if all.len() == all.capacity() {
-            all.retain(|backlog| backlog.strong_count() > 0);
-            all.reserve(all.len());
+        if backlogs.len() == backlogs.capacity() {
+            backlogs.retain(|backlog| backlog.strong_count() > 0);
+            backlogs.reserve(backlogs.len());
         }
-        all.push(Arc::downgrade(&backlog));
+        backlogs.push(Arc::downgrade(&backlog));
         BacklogBody {
             backlog,
             budget,
@@ -95,7 +95,7 @@ impl Backlogs {
             return;
         }
         registry.last_eviction = Some(Instant::now());
-        registry.all.retain(|backlog| {
+        registry.backlogs.retain(|backlog| {
             backlog
                 .upgrade()
                 .is_some_and(|backlog| !backlog.lock().evict_if_unread())
@@ -119,7 +119,7 @@ impl Backlog {
     }
 
     fn finish(&mut self, status: Status) {
-        (self.responses, self.end) = (None, Some(status));
+        (self.responses, self.final_status) = (None, Some(status));
     }
 
     /// Returns the next piece for HTTP/2. Small responses share a piece, and a large one takes several.
@@ -131,7 +131,10 @@ impl Backlog {
                 piece.put((&mut self.events).take(free_bytes));
                 continue;
             }
-            let polled = self.responses.as_mut().map(|all| all.poll_recv(cx));
+            let polled = self
+                .responses
+                .as_mut()
+                .map(|receiver| receiver.poll_recv(cx));
             let Some(Poll::Ready(response)) = polled else {
                 break;
             };
@@ -168,7 +171,7 @@ impl Body for BacklogBody {
         if backlog.responses.is_some() {
             return Poll::Pending;
         }
-        Poll::Ready(backlog.end.take().map(|status| {
+        Poll::Ready(backlog.final_status.take().map(|status| {
             let mut trailers = HeaderMap::new();
             status.add_header(&mut trailers)?;
             Ok(Frame::trailers(trailers))

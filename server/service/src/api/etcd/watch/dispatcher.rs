@@ -66,7 +66,7 @@ struct State {
 }
 
 /// The keys changed by consecutive whole revisions, in the order of their changes. `next` is the first revision after those.
-struct Keys {
+struct ChangedKeys {
     changed: Vec<(i64, Bytes)>,
     next: i64,
 }
@@ -74,13 +74,13 @@ struct Keys {
 impl Dispatchers {
     /// Returns a group's dispatcher, and starts one if none is running.
     pub fn of<B: Backend>(&self, gate: &Gate<B>, group: GroupId) -> Arc<Dispatcher> {
-        let mut all = self.by_group.lock();
-        let known = all.get(&group).and_then(Weak::upgrade);
-        if let Some(known) = known.filter(|known| !known.shared.closed.initialized()) {
-            return known;
+        let mut dispatchers = self.by_group.lock();
+        let existing = dispatchers.get(&group).and_then(Weak::upgrade);
+        if let Some(existing) = existing.filter(|existing| !existing.shared.closed.initialized()) {
+            return existing;
         }
-        if all.len() == all.capacity() {
-            all.retain(|_, dispatcher| dispatcher.strong_count() > 0);
+        if dispatchers.len() == dispatchers.capacity() {
+            dispatchers.retain(|_, dispatcher| dispatcher.strong_count() > 0);
         }
         let shared = Arc::<Shared>::default();
         // Notifies of each new revision of the group.
@@ -91,7 +91,7 @@ impl Dispatchers {
             shared,
             task: task.abort_handle(),
         });
-        all.insert(group, Arc::downgrade(&new));
+        dispatchers.insert(group, Arc::downgrade(&new));
         new
     }
 }
@@ -156,13 +156,13 @@ impl Dispatcher {
 
 impl State {
     /// Creates a wait with the next serial number.
-    fn new_wait(&mut self, watch_id: i64, next: i64, is_new: bool) -> Wait {
+    fn new_wait(&mut self, watch_id: i64, next: i64, needs_compaction_check: bool) -> Wait {
         self.serial += 1;
         Wait {
             serial: self.serial,
             watch_id,
             next,
-            is_new,
+            needs_compaction_check,
         }
     }
 }
@@ -179,10 +179,10 @@ impl Shared {
             group,
             pending_cost: PendingCost::default(),
         });
-        let [live, past] = &mut readers;
+        let [new_changes_reader, history_reader] = &mut readers;
         tokio::select! {
-            () = self.follow(live, revisions) => {}
-            () = self.scan_for_unsynced(past) => {}
+            () = self.match_new_changes(new_changes_reader, revisions) => {}
+            () = self.scan_for_unsynced(history_reader) => {}
         }
         self.closed.set(()).ok(); // only this task sets it
     }
@@ -203,7 +203,7 @@ impl Shared {
     }
 
     /// Matches each new change, until the group leaves this node.
-    async fn follow<B: Backend>(
+    async fn match_new_changes<B: Backend>(
         &self,
         reader: &mut Reader<'_, B>,
         mut revisions: watch::Receiver<i64>,
@@ -224,10 +224,10 @@ impl Shared {
     }
 
     /// Wakes the watchers that match `keys`, and advances the position. Returns whether changes up to `newest` remain.
-    fn dispatch(&self, keys: Option<Keys>, from: i64, newest: i64) -> bool {
+    fn dispatch(&self, keys: Option<ChangedKeys>, from: i64, newest: i64) -> bool {
         let mut state = self.state.lock();
         let position = *self.position.borrow();
-        let Some(Keys { changed, next }) = keys else {
+        let Some(ChangedKeys { changed, next }) = keys else {
             // The read failed. Each session runs into the compaction or the error itself, and reports it.
             state.current.wake_all(position + 1);
             self.advance(newest);
@@ -249,7 +249,7 @@ impl Shared {
                 self.has_unsynced.notified().await;
                 continue;
             };
-            let present = *self.position.borrow();
+            let position = *self.position.borrow();
             if let Some(keys) = reader
                 .read(from, true)
                 .await
@@ -259,7 +259,7 @@ impl Shared {
                     self.state
                         .lock()
                         .unsynced
-                        .scan(from, &keys.changed, keys.next, present);
+                        .scan(from, &keys.changed, keys.next, position);
                 reader.charge(Cost::of_waking(waits)).await;
             } else {
                 self.state.lock().unsynced.wake_at(from);
@@ -278,11 +278,11 @@ struct Reader<'a, B> {
 
 impl<B: Backend> Reader<'_, B> {
     /// Reads the keys changed from revision `from` on. Returns `None` if that revision is compacted, or if the read fails.
-    async fn read(&mut self, from: i64, is_new: bool) -> Option<Keys> {
+    async fn read(&mut self, from: i64, needs_compaction_check: bool) -> Option<ChangedKeys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
         // `rest_now` also returns changes that were compacted, as long as they are still in memory.
-        let in_memory = if is_new {
+        let in_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
             machine.rest_now(group, from)
@@ -290,7 +290,7 @@ impl<B: Backend> Reader<'_, B> {
         let keys = if let Some(recent) = in_memory {
             let recent = recent.ok()?;
             let changes = recent.changes.iter();
-            Keys {
+            ChangedKeys {
                 changed: changes
                     .map(|change| (change.revision.main, change.kv.key.clone()))
                     .collect(),
@@ -304,8 +304,14 @@ impl<B: Backend> Reader<'_, B> {
                     changed.push((revision, key.clone()));
                     false
                 };
-                let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut record)?;
-                Ok(read.ok().map(|read| Keys {
+                let read = machine.changes_where(
+                    group,
+                    from,
+                    needs_compaction_check,
+                    CHUNK_BYTES,
+                    &mut record,
+                )?;
+                Ok(read.ok().map(|read| ChangedKeys {
                     changed,
                     next: read.next,
                 }))

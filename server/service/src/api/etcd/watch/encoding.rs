@@ -70,35 +70,35 @@ impl EncodedResponse {
 
 impl Part {
     /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
-    /// the watcher accepts fragments. `counted` attaches a memory reservation to each part.
+    /// the watcher accepts fragments. `attach_reservation` attaches a memory reservation to each part.
     pub fn all(
         events: &[Event],
-        takes_fragments: bool,
-        counted: impl Fn(Bytes) -> Bytes,
+        accepts_fragments: bool,
+        attach_reservation: impl Fn(Bytes) -> Bytes,
     ) -> Vec<Self> {
         let mut parts = Vec::new();
-        let mut left = events;
-        while !left.is_empty() {
-            let (mut length, mut last) = (0, 0);
-            let fitting = left.iter().take_while(|(change, before)| {
-                let is_split = !takes_fragments && change.revision.main == last;
-                let fits = length < PART_BYTES || is_split;
+        let mut remaining = events;
+        while !remaining.is_empty() {
+            let (mut length, mut last_revision) = (0, 0);
+            let fitting = remaining.iter().take_while(|(change, previous)| {
+                let must_stay_in_part = !accepts_fragments && change.revision.main == last_revision;
+                let fits = length < PART_BYTES || must_stay_in_part;
                 if fits {
-                    last = change.revision.main;
-                    length += field_len(event_len(change, before.as_deref()));
+                    last_revision = change.revision.main;
+                    length += field_len(event_len(change, previous.as_deref()));
                 }
                 fits
             });
-            let own;
-            (own, left) = left.split_at(fitting.count());
+            let part_events;
+            (part_events, remaining) = remaining.split_at(fitting.count());
             // A buffer that grows would take up to twice the bytes that are counted.
             let mut bytes = BytesMut::with_capacity(length);
-            for (change, before) in own {
-                put_event(&mut bytes, change, before.as_deref());
+            for (change, previous) in part_events {
+                put_event(&mut bytes, change, previous.as_deref());
             }
             parts.push(Self {
-                events: counted(bytes.freeze()),
-                is_fragment: takes_fragments && !left.is_empty(),
+                events: attach_reservation(bytes.freeze()),
+                is_fragment: accepts_fragments && !remaining.is_empty(),
             });
         }
         parts
@@ -127,22 +127,22 @@ fn field_len(value_len: usize) -> usize {
     1 + encoded_len_varint(value_len as u64) + value_len
 }
 
-fn event_len(change: &Change, before: Option<&Change>) -> usize {
+fn event_len(change: &Change, previous: Option<&Change>) -> usize {
     // The type of a put is the default, and is not encoded. That of a deletion takes two bytes.
     let type_len = if change.is_deletion() { 2 } else { 0 };
-    let kvs = [Some(change), before].into_iter().flatten();
+    let kvs = [Some(change), previous].into_iter().flatten();
     type_len + kvs.map(|kv| field_len(kv.encoded().len())).sum::<usize>()
 }
 
-fn put_event(buffer: &mut BytesMut, change: &Change, before: Option<&Change>) {
+fn put_event(buffer: &mut BytesMut, change: &Change, previous: Option<&Change>) {
     encode_key(EVENTS, WireType::LengthDelimited, buffer);
-    encode_varint(event_len(change, before) as u64, buffer);
-    let (kv, before) = (change.encoded(), before.map(Change::encoded));
+    encode_varint(event_len(change, previous) as u64, buffer);
+    let (kv, previous) = (change.encoded(), previous.map(Change::encoded));
     if change.is_deletion() {
         encode_key(TYPE, WireType::Varint, buffer);
         encode_varint(EventType::Delete as u64, buffer);
     }
-    for (field, kv) in [(KV, Some(kv)), (PREV_KV, before)] {
+    for (field, kv) in [(KV, Some(kv)), (PREV_KV, previous)] {
         if let Some(kv) = kv {
             encode_key(field, WireType::LengthDelimited, buffer);
             encode_varint(kv.len() as u64, buffer);

@@ -29,10 +29,10 @@ pub(super) struct WatchFilter {
 
 impl WatchFilter {
     pub fn of(request: &WatchCreateRequest) -> Self {
-        let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+        let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
         Self {
-            without_puts: has(FilterType::Noput),
-            without_deletions: has(FilterType::Nodelete),
+            without_puts: has_filter(FilterType::Noput),
+            without_deletions: has_filter(FilterType::Nodelete),
             prev_kv: request.prev_kv,
             fragments: request.fragment,
             // An empty key means the smallest key. Copy both keys, so that they do not keep the request's buffer alive.
@@ -57,10 +57,10 @@ impl WatchFilter {
     /// Returns the changes that are in the filter's range. `by_key` must be sorted by key.
     pub fn within<'a>(&self, by_key: &'a [Arc<Change>]) -> &'a [Arc<Change>] {
         let range = self.range();
-        let before = |edge: &Edge| {
+        let count_before = |edge: &Edge| {
             by_key.partition_point(|change| ranges::single(&change.kv.key).start < *edge)
         };
-        &by_key[before(&range.start)..before(&range.end)]
+        &by_key[count_before(&range.start)..count_before(&range.end)]
     }
 
     /// Returns whether the filter accepts this kind of change, a put or a deletion.

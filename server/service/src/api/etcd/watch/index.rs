@@ -21,7 +21,7 @@ pub(super) struct Wait {
     /// The watcher has received all its events before this revision.
     pub next: i64,
     /// Whether revision `next` may be compacted, because no read has found it in the history yet.
-    pub is_new: bool,
+    pub needs_compaction_check: bool,
 }
 
 /// The ended waits that one session has not collected yet.

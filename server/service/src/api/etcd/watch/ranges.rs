@@ -8,20 +8,20 @@ use bytes::Bytes;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Edge {
     /// Whether the point lies after all keys. This field comes first, so that it dominates the ordering.
-    is_end: bool,
+    is_after_all_keys: bool,
     key: Bytes,
     /// Whether the point lies just after `key`, instead of just before it.
-    is_after: bool,
+    is_after_key: bool,
 }
 
 /// A range of keys. It contains a key if it overlaps that key's own interval.
 pub(super) type KeyRange = Range<Edge>;
 
-fn edge(key: &Bytes, is_after: bool) -> Edge {
+fn edge(key: &Bytes, is_after_key: bool) -> Edge {
     Edge {
-        is_end: false,
+        is_after_all_keys: false,
         key: key.clone(),
-        is_after,
+        is_after_key,
     }
 }
 
@@ -36,7 +36,7 @@ pub(super) fn of_request(key: &Bytes, range_end: &Bytes) -> KeyRange {
         [] => single(key),
         [0] => {
             edge(key, false)..Edge {
-                is_end: true,
+                is_after_all_keys: true,
                 ..edge(key, true)
             }
         }

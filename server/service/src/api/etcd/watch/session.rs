@@ -56,7 +56,7 @@ pub(super) struct Session<B> {
     binding: Arc<Binding<B>>,
     from: Credentials,
     /// The time at which the stream was opened. The client's token is checked against this time.
-    opened: SystemTime,
+    opened_at: SystemTime,
     admitted: Admitted,
     /// Whether the client has asked for the stream to end when the group has no leader.
     needs_leader: bool,
@@ -75,7 +75,7 @@ pub(super) struct Session<B> {
     /// Whether any watcher has requested periodic progress notifications.
     wants_progress: bool,
     /// Whether the response budget refused the last events.
-    is_starved: bool,
+    is_budget_exhausted: bool,
     /// Measures how long the group has been without a leader.
     outage: Outage,
     /// The group's rate limit and watch statistics.
@@ -100,7 +100,7 @@ impl<B: Backend> Session<B> {
             gate,
             group,
             from,
-            opened: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
+            opened_at: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
             admitted: Admitted::ByRules,
             needs_leader,
             responses,
@@ -112,7 +112,7 @@ impl<B: Backend> Session<B> {
             newest: 0,
             progress_request: None,
             wants_progress: false,
-            is_starved: false,
+            is_budget_exhausted: false,
             outage: Outage::default(),
         }
     }
@@ -132,20 +132,20 @@ impl<B: Backend> Session<B> {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
         // Fires each second while the group is out of service on this node.
-        let alarm = self.gate.alarm(self.group);
+        let outage_signal = self.gate.alarm(self.group);
         let mut progress_timer =
             // Four checks per interval, so that a notification is at most a quarter of an interval late.
             tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
         let binding = Arc::clone(&self.binding);
-        let mut broken = pin!(binding.broken());
+        let mut binding_broken = pin!(binding.broken());
         loop {
-            let has_more = match self.serve().await {
-                Ok(has_more) => has_more,
+            let has_more_events = match self.serve().await {
+                Ok(has_more_events) => has_more_events,
                 Err(Ended) => return,
             };
-            let done = tokio::select! {
+            let outcome = tokio::select! {
                 request = requests.next(), if has_more_requests => match request {
                     Some(Ok(request)) => self.on_request(request).await,
                     Some(Err(status)) => {
@@ -158,15 +158,15 @@ impl<B: Backend> Session<B> {
                     }
                 },
                 () = self.responses.closed() => Err(Ended),
-                status = &mut broken => self.end(status).await,
+                status = &mut binding_broken => self.end(status).await,
                 () = &mut closed => self.end_elsewhere().await,
                 () = self.watchers.woken() => Ok(()),
-                _ = self.positions.changed(), if self.progress_request.is_some() || self.watchers.has_due() => Ok(()),
-                () = alarm.notified() => self.check_leader().await,
+                _ = self.positions.changed(), if self.progress_request.is_some() || self.watchers.has_active() => Ok(()),
+                () = outage_signal.notified() => self.check_leader().await,
                 _ = progress_timer.tick(), if self.wants_progress => self.send_progress().await,
-                () = ready(()), if has_more => Ok(()),
+                () = ready(()), if has_more_events => Ok(()),
             };
-            if done.is_err() {
+            if outcome.is_err() {
                 return;
             }
         }
@@ -186,7 +186,7 @@ impl<B: Backend> Session<B> {
                 self.send(response).await
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.find_newest().await?;
+                self.update_newest().await?;
                 self.progress_request = Some(self.newest);
                 Ok(())
             }
@@ -195,14 +195,14 @@ impl<B: Backend> Session<B> {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Ended> {
-        self.find_newest().await?;
+        self.update_newest().await?;
         let wanted_id = request.watch_id;
         let mut watcher = Watcher::new(&request, self.newest);
         let reservation = self
             .gate
             .tenants()
             .room_for_watch(self.group, request.key.len() + request.range_end.len());
-        watcher.counted = reservation.map(|reservation| {
+        watcher.accounting = reservation.map(|reservation| {
             (
                 self.tenant.count_watch(&request.key, &request.range_end),
                 reservation,
@@ -215,7 +215,7 @@ impl<B: Backend> Session<B> {
         };
         let id = match (&refusal, wanted_id) {
             (Some(_), _) => NO_WATCHER,
-            (None, 0) => self.take_id(),
+            (None, 0) => self.allocate_id(),
             (None, id) => id,
         };
         let mut response = self.response(id, self.newest);
@@ -237,7 +237,7 @@ impl<B: Backend> Session<B> {
             "mvcc: watcher range is empty"
         } else if id != 0 && self.watchers.contains(id) {
             "mvcc: duplicate watch ID provided on the WatchStream"
-        } else if watcher.counted.is_none() {
+        } else if watcher.accounting.is_none() {
             "multiraft: the group has too many watches: end some, or raise the node's --request-memory"
         } else {
             return Ok(());
@@ -246,7 +246,7 @@ impl<B: Backend> Session<B> {
     }
 
     /// Returns an unused watch id, for a client that has not chosen one.
-    fn take_id(&mut self) -> i64 {
+    fn allocate_id(&mut self) -> i64 {
         while self.watchers.contains(self.next_id) {
             self.next_id += 1;
         }
@@ -255,7 +255,7 @@ impl<B: Backend> Session<B> {
     }
 
     /// Updates `newest` with the local replica's current revision.
-    async fn find_newest(&mut self) -> Result<(), Ended> {
+    async fn update_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
         let newest = match self.gate.backend().machine().revision_now(group) {
             Some(newest) => Ok(newest),
@@ -284,7 +284,7 @@ impl<B: Backend> Session<B> {
             self.pay(Cost::of_waking(woken)).await;
         }
         match self.binding.check() {
-            Ok(()) => self.check_still_open().await,
+            Ok(()) => self.end_if_auth_enabled().await,
             Err(status) => self.end(status).await,
         }
     }
@@ -299,21 +299,21 @@ impl<B: Backend> Session<B> {
         let (position, mut has_advanced) = (self.position, false);
         let oldest = self
             .watchers
-            .due(i64::MIN, position)
+            .active(i64::MIN, position)
             .next()
             .map(|(_, watcher)| watcher.next);
         if let Some(oldest) = oldest {
             let newest = self
                 .watchers
-                .due(oldest, position)
+                .active(oldest, position)
                 .next_back()
                 .map_or(oldest, |(_, watcher)| watcher.next);
             has_advanced = self.send_from(oldest).await?;
-            if newest != oldest && self.watchers.due(newest, newest).next().is_some() {
+            if newest != oldest && self.watchers.active(newest, newest).next().is_some() {
                 has_advanced |= self.send_from(newest).await?;
             }
         }
-        let is_behind = self.watchers.due(i64::MIN, position).next().is_some();
+        let is_behind = self.watchers.active(i64::MIN, position).next().is_some();
         if !is_behind
             && self
                 .progress_request
@@ -321,7 +321,7 @@ impl<B: Backend> Session<B> {
         {
             self.respond_to_progress_request().await?;
         }
-        self.watchers.park();
+        self.watchers.wait_at_dispatcher();
         Ok(is_behind && has_advanced)
     }
 
@@ -344,20 +344,20 @@ impl<B: Backend> Session<B> {
     /// Sends the changes from revision `from` on to the active watchers. Returns whether the session should continue at once.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
-        let is_new = self
+        let needs_compaction_check = self
             .watchers
-            .due(from, from)
-            .any(|(_, watcher)| watcher.is_new);
+            .active(from, from)
+            .any(|(_, watcher)| watcher.needs_compaction_check);
         let machine = self.gate.backend().machine();
         // `rest_now` also returns changes that were compacted, as long as they are still in memory.
-        let now = if is_new {
+        let from_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
             machine.rest_now(group, from)
         };
-        let read = if let Some(read) = now {
+        let read = if let Some(read) = from_memory {
             read
-        } else if self.is_starved
+        } else if self.is_budget_exhausted
             && self
                 .gate
                 .answers()
@@ -366,10 +366,10 @@ impl<B: Backend> Session<B> {
         {
             return self.wait_for_budget().await;
         } else {
-            match self.read_store(from, is_new).await {
+            match self.read_store(from, needs_compaction_check).await {
                 Ok(Some(read)) => read,
                 Ok(None) => {
-                    self.is_starved = true;
+                    self.is_budget_exhausted = true;
                     return self.wait_for_budget().await;
                 }
                 Err(status) => return self.end(status).await.map(|()| false),
@@ -378,15 +378,16 @@ impl<B: Backend> Session<B> {
         match read {
             Ok(changes) => {
                 let has_advanced = changes.next > from;
-                self.is_starved = !self.send_changes(from, changes).await?;
-                if self.is_starved {
+                self.is_budget_exhausted = !self.send_changes(from, changes).await?;
+                if self.is_budget_exhausted {
                     self.wait_for_budget().await
                 } else {
                     Ok(has_advanced)
                 }
             }
             Err(CompactedAt(compacted)) => {
-                self.cancel_compacted(from, is_new, compacted).await?;
+                self.cancel_compacted(from, needs_compaction_check, compacted)
+                    .await?;
                 Ok(true)
             }
         }
@@ -396,26 +397,37 @@ impl<B: Backend> Session<B> {
     async fn read_store(
         &mut self,
         from: i64,
-        is_new: bool,
+        needs_compaction_check: bool,
     ) -> Result<Option<Result<Changes, CompactedAt>>, Status> {
         let (group, budget) = (self.group, self.gate.answers().clone());
-        let (mut wanted, mut due) = (IntervalTree::default(), 0);
-        for (_, watcher) in self.watchers.due(from, self.position) {
-            wanted.insert(watcher.filter.range(), ());
-            due += 1;
+        let (mut watched_ranges, mut watcher_count) = (IntervalTree::default(), 0);
+        for (_, watcher) in self.watchers.active(from, self.position) {
+            watched_ranges.insert(watcher.filter.range(), ());
+            watcher_count += 1;
         }
-        self.pay(Cost::of_waking(due)).await;
+        self.pay(Cost::of_waking(watcher_count)).await;
         let read = move |machine: &KvMachine| {
             let (mut bytes, mut has_capacity) = (0, true);
-            let mut wants = |_, key: &_, size| {
-                if !has_capacity || wanted.iter_overlaps(&ranges::single(key)).next().is_none() {
+            let mut should_read = |_, key: &_, size| {
+                if !has_capacity
+                    || watched_ranges
+                        .iter_overlaps(&ranges::single(key))
+                        .next()
+                        .is_none()
+                {
                     return false;
                 }
                 bytes += size;
                 has_capacity = budget.room_for(group, COPIES * bytes).is_some();
                 has_capacity
             };
-            let read = machine.changes_where(group, from, is_new, CHUNK_BYTES, &mut wants)?;
+            let read = machine.changes_where(
+                group,
+                from,
+                needs_compaction_check,
+                CHUNK_BYTES,
+                &mut should_read,
+            )?;
             Ok(has_capacity.then_some(read))
         };
         self.gate.ask_on(Lane::Watches, group, read).await
@@ -437,13 +449,13 @@ impl<B: Backend> Session<B> {
     async fn cancel_compacted(
         &mut self,
         from: i64,
-        is_new: bool,
+        needs_compaction_check: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
         let affected = self
             .watchers
-            .due(from, from)
-            .filter(|(_, watcher)| watcher.is_new || !is_new);
+            .active(from, from)
+            .filter(|(_, watcher)| watcher.needs_compaction_check || !needs_compaction_check);
         for id in affected.map(|(id, _)| id).collect::<Vec<_>>() {
             self.watchers.end(id);
             let mut response = self.response(id, self.newest);
@@ -459,11 +471,11 @@ impl<B: Backend> Session<B> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
         // `check_news` fails if the replica receives no writes. `run` handles that case, through `Gate::evicted`.
-        let seen = match backend.check_news(self.group) {
+        let leader_check = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),
         };
-        match self.outage.look(seen) {
+        match self.outage.look(leader_check) {
             Ok(()) => Ok(()),
             Err(error) => self.end(error.into()).await,
         }
@@ -514,9 +526,9 @@ impl<B: Backend> Session<B> {
     /// Ends the stream with `status`. If the group was renamed or deleted, which breaks the binding, that error is sent instead,
     /// because it may be the cause of `status`.
     async fn end(&self, mut status: Status) -> Result<(), Ended> {
-        if let Err(broken) = self.binding.check() {
-            self.cancel_all(broken.message()).await?;
-            status = broken;
+        if let Err(binding_broken) = self.binding.check() {
+            self.cancel_all(binding_broken.message()).await?;
+            status = binding_broken;
         } else if status.code() == Code::DataLoss {
             // This replica is corrupt. etcd's clients resume at another node only after UNAVAILABLE.
             status = Status::unavailable(status.message());
@@ -528,7 +540,11 @@ impl<B: Backend> Session<B> {
     /// Cancels all watchers as compacted, which makes their clients list again. After UNAVAILABLE alone they would resume at
     /// their revisions, which mean nothing in the next group of the same name.
     async fn cancel_all(&self, reason: &str) -> Result<(), Ended> {
-        for (id, _) in self.watchers.iter().filter(|(_, w)| !w.has_ended()) {
+        for (id, _) in self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| !watcher.has_ended())
+        {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
             // Some clients watch again from this revision. Revision 1 is not in the future of any group.

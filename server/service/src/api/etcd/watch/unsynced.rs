@@ -66,17 +66,23 @@ impl Unsynced {
 
     /// Matches the keys of the revisions `from..next`, and returns the number of waits that took part.
     ///
-    /// A wait ends at its first match, or when it has passed the revision `present`.
-    pub fn scan(&mut self, from: i64, changed: &[(i64, Bytes)], next: i64, present: i64) -> usize {
-        let (mut passing, mut count) = (Index::default(), 0);
+    /// A wait ends at its first match, or when it has passed the revision `dispatcher_position`.
+    pub fn scan(
+        &mut self,
+        from: i64,
+        changed: &[(i64, Bytes)],
+        next: i64,
+        dispatcher_position: i64,
+    ) -> usize {
+        let (mut participating, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
         // The final item has no key. It adds the waits that start after the last change.
         for (revision, key) in keys.chain([(next - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
-                passing.insert(
+                participating.insert(
                     range,
                     Wait {
-                        is_new: false,
+                        needs_compaction_check: false,
                         ..wait
                     },
                     &inbox,
@@ -84,13 +90,13 @@ impl Unsynced {
                 count += 1;
             }
             if let Some(key) = key {
-                passing.wake(revision, key);
+                participating.wake(revision, key);
             }
         }
-        if next > present {
-            passing.wake_all(next);
+        if next > dispatcher_position {
+            participating.wake_all(next);
         } else {
-            for (range, wait, inbox) in passing.into_waits() {
+            for (range, wait, inbox) in participating.into_waits() {
                 self.insert(range, Wait { next, ..wait }, inbox);
             }
         }
@@ -119,7 +125,7 @@ mod tests {
                 serial,
                 watch_id: 0,
                 next,
-                is_new: true,
+                needs_compaction_check: true,
             };
             unsynced.insert(single(&key.into()), wait, Arc::clone(&inbox));
         }
@@ -127,7 +133,7 @@ mod tests {
             let ended = std::mem::take(&mut *inbox.ended.lock());
             ended
                 .iter()
-                .map(|wait| (wait.serial, wait.next, wait.is_new))
+                .map(|wait| (wait.serial, wait.next, wait.needs_compaction_check))
                 .collect()
         };
         unsynced.remove(4);

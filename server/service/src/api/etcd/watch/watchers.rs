@@ -20,7 +20,7 @@ use crate::admission::budget::Reservation;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// The session reads the history for the watcher.
-    Due,
+    Active,
     /// The watcher has received all events up to the dispatcher's position. Holds the serial number of its wait.
     Waiting(u64),
     /// The dispatcher scans the history for the watcher's first event. Holds the serial number of its wait.
@@ -40,9 +40,9 @@ pub(super) struct Watcher {
     pub last_response: Instant,
     /// Whether the watcher is still at the past revision that its client requested. It is cancelled if that
     /// revision is compacted.
-    pub is_new: bool,
+    pub needs_compaction_check: bool,
     /// The watcher's event counter and memory reservation, once it is created.
-    pub counted: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
+    pub accounting: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
 }
 
 impl Watcher {
@@ -54,11 +54,11 @@ impl Watcher {
                 0 => newest + 1,
                 first => first,
             },
-            state: State::Due,
+            state: State::Active,
             wants_progress: request.progress_notify,
             last_response: Instant::now(),
-            is_new: (1..=newest).contains(&request.start_revision),
-            counted: None,
+            needs_compaction_check: (1..=newest).contains(&request.start_revision),
+            accounting: None,
         }
     }
 
@@ -67,7 +67,7 @@ impl Watcher {
     /// Only such a watcher may get a progress notification. A client that watches from a later revision would resume too early.
     pub fn is_at(&self, position: i64) -> bool {
         match self.state {
-            State::Due => self.next - 1 == position,
+            State::Active => self.next - 1 == position,
             State::Waiting(_) => self.next - 1 <= position,
             State::Searching(_) | State::Ended => false,
         }
@@ -85,7 +85,7 @@ pub(super) struct Watchers {
     inbox: Arc<Inbox>,
     all: BTreeMap<i64, Watcher>,
     /// The revision and the id of each active watcher.
-    due: BTreeSet<(i64, i64)>,
+    active: BTreeSet<(i64, i64)>,
 }
 
 impl Watchers {
@@ -94,7 +94,7 @@ impl Watchers {
             dispatcher,
             inbox: Arc::default(),
             all: BTreeMap::new(),
-            due: BTreeSet::new(),
+            active: BTreeSet::new(),
         }
     }
 
@@ -115,26 +115,31 @@ impl Watchers {
     }
 
     /// Returns the active watchers whose revision is in `first..=last`, ordered by revision.
-    pub fn due(&self, first: i64, last: i64) -> impl DoubleEndedIterator<Item = (i64, &Watcher)> {
-        let range = (first <= last).then(|| self.due.range((first, i64::MIN)..=(last, i64::MAX)));
+    pub fn active(
+        &self,
+        first: i64,
+        last: i64,
+    ) -> impl DoubleEndedIterator<Item = (i64, &Watcher)> {
+        let range =
+            (first <= last).then(|| self.active.range((first, i64::MIN)..=(last, i64::MAX)));
         range
             .into_iter()
             .flatten()
             .map(|(_, id)| (*id, &self.all[id]))
     }
 
-    pub fn has_due(&self) -> bool {
-        !self.due.is_empty()
+    pub fn has_active(&self) -> bool {
+        !self.active.is_empty()
     }
 
     pub fn insert(&mut self, id: i64, mut watcher: Watcher) {
-        if watcher.is_new {
+        if watcher.needs_compaction_check {
             let serial =
                 self.dispatcher
                     .search(watcher.filter.range(), id, watcher.next, &self.inbox);
             watcher.state = State::Searching(serial);
         } else {
-            self.due.insert((watcher.next, id));
+            self.active.insert((watcher.next, id));
         }
         self.all.insert(id, watcher);
     }
@@ -151,7 +156,7 @@ impl Watchers {
             return;
         };
         match std::mem::replace(&mut watcher.state, State::Ended) {
-            State::Due => drop(self.due.remove(&(watcher.next, id))),
+            State::Active => drop(self.active.remove(&(watcher.next, id))),
             State::Waiting(serial) | State::Searching(serial) => {
                 self.dispatcher.cancel_wait(&watcher.filter.range(), serial);
             }
@@ -163,10 +168,10 @@ impl Watchers {
     /// Records that an active watcher has received all events before revision `next`.
     pub fn advance(&mut self, id: i64, next: i64) {
         if let Some(watcher) = self.all.get_mut(&id)
-            && self.due.remove(&(watcher.next, id))
+            && self.active.remove(&(watcher.next, id))
         {
-            (watcher.next, watcher.is_new) = (next, false);
-            self.due.insert((next, id));
+            (watcher.next, watcher.needs_compaction_check) = (next, false);
+            self.active.insert((next, id));
         }
     }
 
@@ -184,24 +189,24 @@ impl Watchers {
             if let Some(watcher) = self.all.get_mut(&wait.watch_id)
                 && matches!(watcher.state, State::Waiting(serial) | State::Searching(serial) if serial == wait.serial)
             {
-                watcher.is_new = wait.is_new;
-                (watcher.next, watcher.state) = (wait.next, State::Due);
-                self.due.insert((wait.next, wait.watch_id));
+                watcher.needs_compaction_check = wait.needs_compaction_check;
+                (watcher.next, watcher.state) = (wait.next, State::Active);
+                self.active.insert((wait.next, wait.watch_id));
             }
         }
         ended.len()
     }
 
     /// Starts a wait at the dispatcher for each active watcher whose revision the dispatcher has not passed.
-    pub fn park(&mut self) {
-        while let Some(&(next, id)) = self.due.last()
+    pub fn wait_at_dispatcher(&mut self) {
+        while let Some(&(next, id)) = self.active.last()
             && let Some(watcher) = self.all.get_mut(&id)
             && let Some(serial) =
                 self.dispatcher
                     .wait(watcher.filter.range(), id, next, &self.inbox)
         {
             watcher.state = State::Waiting(serial);
-            self.due.pop_last();
+            self.active.pop_last();
         }
     }
 }

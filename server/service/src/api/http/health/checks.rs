@@ -74,14 +74,14 @@ pub(in crate::api::http) async fn page<B: Backend>(
 ) -> Response {
     let (path, query) = (uri.path().trim_start_matches('/'), Query::of(uri));
     let path = if path == "healthz" { "livez" } else { path };
-    let (mut is_found, mut has_failed, mut lines) = (false, false, Vec::new());
-    for (root, name, check) in CHECKS {
-        let is_named = path.split_once('/') == Some((root, name));
-        is_found |= is_named || path == root;
+    let (mut is_known_path, mut has_failed, mut lines) = (false, false, Vec::new());
+    for (page_name, name, check) in CHECKS {
+        let is_selected_by_name = path.split_once('/') == Some((page_name, name));
+        is_known_path |= is_selected_by_name || path == page_name;
         // Under `multiraft serve`, learners are permanent members that serve clients, so they count as ready.
-        let is_excluded = query.has(&format!("exclude={name}"))
+        let is_excluded = query.has_pair(&format!("exclude={name}"))
             || (check == Check::Voter && gate.mode().member().is_none());
-        if is_named || (path == root && !is_excluded) {
+        if is_selected_by_name || (path == page_name && !is_excluded) {
             let result = check.run(gate, group).await;
             has_failed |= result.is_err();
             lines.push(match result {
@@ -90,7 +90,7 @@ pub(in crate::api::http) async fn page<B: Backend>(
             });
         }
     }
-    if !is_found {
+    if !is_known_path {
         StatusCode::NOT_FOUND.into_response()
     } else if has_failed {
         (StatusCode::SERVICE_UNAVAILABLE, lines.concat() + "\n").into_response()

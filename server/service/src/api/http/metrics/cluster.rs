@@ -64,14 +64,14 @@ impl ClusterMetrics {
         let moves = survey.as_ref().map_or(&[][..], |survey| &survey.moves);
         let stall = self.progress.lock().longest_stall(moves, Instant::now());
         if let Some(survey) = survey {
-            of_leader(registry.sub_registry_with_prefix("cluster"), &survey, stall);
+            register_leader_series(registry.sub_registry_with_prefix("cluster"), &survey, stall);
         }
         registry
     }
 }
 
 /// Registers the series that only the directory's leader has.
-fn of_leader(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
+fn register_leader_series(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
     let is_paused = survey.cluster.is_some_and(|cluster| cluster.is_paused);
     for (name, help, value) in [
         (
@@ -167,15 +167,18 @@ struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
 impl Progress {
     /// Records the current moves, and returns the longest time for which one of them has not changed.
     fn longest_stall(&mut self, moves: &[MoveState], now: Instant) -> Duration {
-        let seen = moves.iter().map(|state| {
-            let stage = (state.r#move, state.percent);
-            let same = self
+        let current = moves.iter().map(|state| {
+            let move_and_percent = (state.r#move, state.percent);
+            let unchanged = self
                 .0
                 .get(&state.group_id)
-                .filter(|before| before.0 == stage);
-            (state.group_id, same.copied().unwrap_or((stage, now)))
+                .filter(|previous| previous.0 == move_and_percent);
+            (
+                state.group_id,
+                unchanged.copied().unwrap_or((move_and_percent, now)),
+            )
         });
-        self.0 = seen.collect();
+        self.0 = current.collect();
         let stalls = self.0.values().map(|(_, since)| now - *since);
         stalls.max().unwrap_or_default()
     }

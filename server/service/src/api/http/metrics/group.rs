@@ -29,7 +29,7 @@ use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::telemetry::counts::GroupCounts;
 
 /// The minimum interval between two probes of one peer, and between two cleanups of deleted groups.
-const PERIOD: Duration = Duration::from_secs(10);
+const PROBE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A peer's id in hexadecimal, under the label `To` or `From`.
 type PeerLabel = [(&'static str, String); 1];
@@ -39,21 +39,23 @@ type PeerLabel = [(&'static str, String); 1];
 pub(crate) struct Probes {
     /// The time of each peer's last probe, and its round-trip times.
     peers: Mutex<BTreeMap<NodeId, (Instant, Histogram)>>,
-    pruned: Mutex<Option<Instant>>,
+    last_pruned_at: Mutex<Option<Instant>>,
 }
 
 impl Probes {
-    /// Returns the histogram of a peer's round-trip times, and starts a probe if the last one is older than [`PERIOD`].
+    /// Returns the histogram of a peer's round-trip times, and starts a probe if the last one is older than [`PROBE_PERIOD`].
     fn of(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
         let mut peers = self.peers.lock();
-        let known = peers.get(&peer).cloned();
-        let is_due = known.as_ref().is_none_or(|(at, _)| at.elapsed() >= PERIOD);
-        let times = known.map_or_else(
+        let entry = peers.get(&peer).cloned();
+        let needs_probe = entry
+            .as_ref()
+            .is_none_or(|(at, _)| at.elapsed() >= PROBE_PERIOD);
+        let times = entry.map_or_else(
             // Buckets from 0.1 ms to about 3 s.
             || Histogram::new(exponential_buckets(0.0001, 2.0, 16)),
-            |known| known.1,
+            |entry| entry.1,
         );
-        if is_due {
+        if needs_probe {
             peers.insert(peer, (Instant::now(), times.clone()));
             let (backend, address, times) = (
                 Arc::clone(node.gate.backend()),
@@ -69,13 +71,15 @@ impl Probes {
         times
     }
 
-    /// Removes the data of former peers and of deleted groups, at most once per [`PERIOD`].
+    /// Removes the data of former peers and of deleted groups, at most once per [`PROBE_PERIOD`].
     fn prune(&self, node: &NodeParts) {
-        let mut pruned = self.pruned.lock();
-        if pruned.is_none_or(|at| at.elapsed() >= PERIOD) {
-            *pruned = Some(Instant::now());
-            let named = node.transport.peers();
-            self.peers.lock().retain(|peer, _| named.contains_key(peer));
+        let mut last_pruned_at = self.last_pruned_at.lock();
+        if last_pruned_at.is_none_or(|at| at.elapsed() >= PROBE_PERIOD) {
+            *last_pruned_at = Some(Instant::now());
+            let current_peers = node.transport.peers();
+            self.peers
+                .lock()
+                .retain(|peer, _| current_peers.contains_key(peer));
             let traffic = node.transport.traffic();
             traffic.retain(|group| node.events.term(group).is_some());
         }
@@ -188,7 +192,7 @@ pub(super) fn registry(
 /// Registers the series of versions, of this member's id, and of the known and connected peers.
 fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupStatus) {
     let hex = |node: NodeId| format!("{:x}", node.get());
-    let own = node.about.node;
+    let own_id = node.about.node;
     for (name, help, value) in [
         (
             "server_version",
@@ -200,7 +204,7 @@ fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupS
             "The same without its patch number",
             CLUSTER_VERSION.to_owned(),
         ),
-        ("server_id", "This member's id", hex(own)),
+        ("server_id", "This member's id", hex(own_id)),
     ] {
         let family = Family::<_, Gauge>::default();
         family.get_or_create(&[(name, value)]).set(1);
@@ -209,9 +213,9 @@ fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupS
     let (known, active) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
     let connected = node.events.connected();
     for &member in replica.membership.members.keys() {
-        let labels = [("Local", hex(own)), ("Remote", hex(member))];
+        let labels = [("Local", hex(own_id)), ("Remote", hex(member))];
         known.get_or_create(&labels).set(1);
-        if member != own {
+        if member != own_id {
             active
                 .get_or_create(&labels)
                 .set(connected.contains(&member).into());
@@ -244,28 +248,28 @@ fn register_peers(
         "Heartbeats that found no connection",
         ConstCounter::new(unsent),
     );
-    let mut count = |name, help, direction, of: fn(&PeerTraffic) -> u64| {
+    let mut register_counter = |name, help, direction, value_of: fn(&PeerTraffic) -> u64| {
         let family = Family::<PeerLabel, Counter>::default();
-        for (peer, counted) in &traffic {
+        for (peer, peer_traffic) in &traffic {
             family
                 .get_or_create(&label(direction, peer))
-                .inc_by(of(counted));
+                .inc_by(value_of(peer_traffic));
         }
         registry.register(name, help, family);
     };
-    count(
+    register_counter(
         "network_peer_sent_bytes",
         "Bytes of the group's messages to a peer",
         "To",
         |peer| peer.sent_bytes,
     );
-    count(
+    register_counter(
         "network_peer_received_bytes",
         "Bytes of its messages from a peer",
         "From",
         |peer| peer.received_bytes,
     );
-    count(
+    register_counter(
         "network_peer_sent_failures",
         "Its messages that found no connection",
         "To",

@@ -63,32 +63,32 @@ pub(super) async fn register(
         ),
     ];
     let host = Arc::clone(&node.host);
-    if let Ok(Some(figures)) =
+    if let Ok(Some(statistics)) =
         tokio::task::spawn_blocking(move || host.machine().figures(group)).await
     {
         counters.extend([
-            ("mvcc_put", "Applied puts", figures.activity.puts),
-            ("mvcc_delete", "Deleted keys", figures.activity.deletions),
+            ("mvcc_put", "Applied puts", statistics.activity.puts),
+            ("mvcc_delete", "Deleted keys", statistics.activity.deletions),
             (
                 "server_slow_apply",
                 "Batches of entries that took over 100 ms",
-                figures.activity.slow_applies,
+                statistics.activity.slow_applies,
             ),
         ]);
         gauges.extend(
-            figures
+            statistics
                 .keys
                 .map(|keys| ("debugging_mvcc_keys_total", "Keys in the index", keys)),
         );
         registry.register(
             "debugging_mvcc_current_revision",
             "The newest revision",
-            ConstGauge::new(figures.revision),
+            ConstGauge::new(statistics.revision),
         );
         registry.register(
             "debugging_mvcc_compact_revision",
             "The compacted revision",
-            ConstGauge::new(figures.compacted),
+            ConstGauge::new(statistics.compacted),
         );
     }
     for (name, help, value) in counters {

@@ -14,7 +14,7 @@ pub(super) enum Admitted {
     /// The group's users and roles allowed each of them.
     ByRules,
     /// At least one watcher was created while this replica had authentication disabled.
-    WhileOpen,
+    WithoutAuth,
 }
 
 impl<B: Backend> Session<B> {
@@ -26,13 +26,13 @@ impl<B: Backend> Session<B> {
         &mut self,
         watcher: &Watcher,
     ) -> Result<Option<String>, Ended> {
-        let (group, opened) = (self.group, self.opened);
+        let (group, opened_at) = (self.group, self.opened_at);
         // Wait until the replica has caught up after its start, so that it knows the access rules.
         if let Err(status) = self.gate.await_current(group).await {
             return self.end(status).await.map(|()| None);
         }
-        if self.is_open().await? {
-            self.admitted = Admitted::WhileOpen;
+        if self.is_auth_disabled().await? {
+            self.admitted = Admitted::WithoutAuth;
             return Ok(None);
         }
         let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
@@ -40,7 +40,7 @@ impl<B: Backend> Session<B> {
         let checked = self
             .gate
             .ask_about(group, &self.from, move |machine, from| {
-                machine.check_stream(group, from, opened, &key, &range_end)
+                machine.check_stream(group, from, opened_at, &key, &range_end)
             });
         let Err(status) = checked.await else {
             return Ok(None);
@@ -57,28 +57,28 @@ impl<B: Backend> Session<B> {
     /// Ends a stream with unchecked watchers once the group has authentication. Its client watches again, under the rules.
     /// Otherwise: 1. a replica is paused during `auth enable`; 2. it admits a watcher without credentials before it catches
     /// up; 3. that watcher receives all later secrets.
-    pub(super) async fn check_still_open(&self) -> Result<(), Ended> {
-        if self.admitted == Admitted::ByRules || self.is_open().await? {
+    pub(super) async fn end_if_auth_enabled(&self) -> Result<(), Ended> {
+        if self.admitted == Admitted::ByRules || self.is_auth_disabled().await? {
             return Ok(());
         }
         let cause = "multiraft: the group has enabled authentication: watch again";
         self.end(Status::unavailable(cause)).await
     }
 
-    async fn is_open(&self) -> Result<bool, Ended> {
+    async fn is_auth_disabled(&self) -> Result<bool, Ended> {
         let group = self.group;
         if self.gate.backend().machine().is_open(group) {
             return Ok(true);
         }
         // `KvMachine::is_open` also returns false while entries wait for the group's key index to load, so query the access rules
         // directly.
-        let asking = self.gate.ask_on(Lane::Watches, group, move |machine| {
+        let query = self.gate.ask_on(Lane::Watches, group, move |machine| {
             machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())
             })
         });
-        match Box::pin(asking).await {
-            Ok((_, is_open)) => Ok(is_open),
+        match Box::pin(query).await {
+            Ok((_, is_auth_disabled)) => Ok(is_auth_disabled),
             Err(status) => self.end(status).await.map(|()| false),
         }
     }

@@ -35,25 +35,27 @@ struct Slice {
 }
 
 impl Slice {
-    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted. `before`
+    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted. `previous`
     /// returns the previous version of a changed key.
     fn fill<E>(
         &mut self,
-        before: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
+        previous: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
     ) -> Result<bool, E> {
         while let Some(change) = self.rest.front() {
             let last = self.events.last().map(|(last, _)| last.revision.main);
             if self.bytes >= CHUNK_BYTES && last != Some(change.revision.main) {
                 break;
             }
-            let before = before(change)?;
-            let bytes = before.as_ref().map_or(0, |before| before.encoded().len());
+            let previous = previous(change)?;
+            let bytes = previous
+                .as_ref()
+                .map_or(0, |previous| previous.encoded().len());
             if !self.reservation.add(bytes) {
                 return Ok(false);
             }
             self.bytes += bytes + change.encoded().len();
             self.events
-                .extend(self.rest.pop_front().map(|change| (change, before)));
+                .extend(self.rest.pop_front().map(|change| (change, previous)));
         }
         Ok(true)
     }
@@ -69,11 +71,13 @@ impl<B: Backend> Session<B> {
     ) -> Result<bool, Ended> {
         let next = next.min(self.position + 1);
         // The ids of the watchers, grouped by their filter and their next revision.
-        let mut cohorts = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
+        let mut watcher_groups = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
         // Skip a watcher whose later start revision may be compacted. It needs a read that starts at that revision.
-        let due = self.watchers.due(from, next - 1);
-        for (id, watcher) in due.filter(|(_, watcher)| watcher.next == from || !watcher.is_new) {
-            cohorts
+        let active = self.watchers.active(from, next - 1);
+        for (id, watcher) in
+            active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
+        {
+            watcher_groups
                 .entry((Arc::clone(&watcher.filter), watcher.next))
                 .or_default()
                 .push(id);
@@ -81,22 +85,24 @@ impl<B: Backend> Session<B> {
         changes.retain(|change| (from..next).contains(&change.revision.main));
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
         // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys.
-        if cohorts.len() == 1 || cohorts.len() * changes.len() <= COMPARISONS_PER_YIELD {
+        if watcher_groups.len() == 1
+            || watcher_groups.len() * changes.len() <= COMPARISONS_PER_YIELD
+        {
             changes.retain(|change| {
-                let alone = std::slice::from_ref(change);
-                cohorts
-                    .keys()
-                    .any(|(filter, _)| filter.accepts(change) && !filter.within(alone).is_empty())
+                let single_change = std::slice::from_ref(change);
+                watcher_groups.keys().any(|(filter, _)| {
+                    filter.accepts(change) && !filter.within(single_change).is_empty()
+                })
             });
         }
         let bytes = changes.iter().map(|change| change.encoded().len()).sum();
         let Some(_reservation) = self.gate.answers().room_for(self.group, bytes) else {
             return Ok(false);
         };
-        let mut compared = 0;
-        for ((filter, first), ids) in cohorts {
-            let within = filter.within(&changes);
-            let wanted = within
+        let mut comparisons = 0;
+        for ((filter, first), ids) in watcher_groups {
+            let in_range = filter.within(&changes);
+            let wanted = in_range
                 .iter()
                 .filter(|change| change.revision.main >= first && filter.accepts(change));
             let mut wanted: Vec<_> = wanted.cloned().collect();
@@ -105,14 +111,14 @@ impl<B: Backend> Session<B> {
             while let Some(first) = rest.front() {
                 self.advance(&ids, first.revision.main);
                 match Box::pin(self.send_slice(&filter, &ids, rest, next - 1)).await? {
-                    Some(left) => rest = left,
+                    Some(remaining) => rest = remaining,
                     None => return Ok(false),
                 }
             }
             self.advance(&ids, next);
-            compared += within.len() + ids.len();
-            if compared >= COMPARISONS_PER_YIELD {
-                self.pay(Cost::of_looking(std::mem::take(&mut compared)))
+            comparisons += in_range.len() + ids.len();
+            if comparisons >= COMPARISONS_PER_YIELD {
+                self.pay(Cost::of_looking(std::mem::take(&mut comparisons)))
                     .await;
                 tokio::task::yield_now().await;
                 if self.responses.is_closed() {
@@ -196,7 +202,7 @@ impl<B: Backend> Session<B> {
             }
             if let Some(watcher) = self.watchers.get_mut(id) {
                 watcher.last_response = Instant::now();
-                if let Some((counter, _)) = &watcher.counted {
+                if let Some((counter, _)) = &watcher.accounting {
                     counter.events.fetch_add(count, Ordering::Relaxed);
                 }
             }
@@ -218,14 +224,14 @@ impl<B: Backend> Session<B> {
             rest,
         };
         // Try with the previous values that are in memory. If one is missing, continue on a thread that may read the store.
-        let now = slice.fill(|change| {
+        let from_memory = slice.fill(|change| {
             if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
             } else {
                 Ok(None)
             }
         });
-        let (has_capacity, slice) = match now {
+        let (has_capacity, slice) = match from_memory {
             Ok(has_capacity) => (has_capacity, slice),
             Err(()) => {
                 self.gate

@@ -43,8 +43,8 @@ fn session(
 }
 
 /// Waits until the dispatcher has matched all changes.
-async fn settle(session: &mut Session<GroupOfOne>) {
-    assert!(session.find_newest().await.is_ok());
+async fn set_outcome(session: &mut Session<GroupOfOne>) {
+    assert!(session.update_newest().await.is_ok());
     let mut position = session.dispatcher.position();
     position
         .wait_for(|position| *position >= session.newest)
@@ -93,7 +93,7 @@ async fn a_watcher_from_before_authentication_gets_no_later_event() {
         .await
         .unwrap();
 
-    settle(&mut session).await;
+    set_outcome(&mut session).await;
     assert!(session.serve().await.is_err());
     assert!(matches!(told.try_recv(), Ok(Err(status)) if status.code() == Code::Unavailable));
 }
@@ -145,12 +145,12 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     session.watchers.insert(1, watcher);
     session.progress_request = Some(2);
     for revision in 2..4 {
-        settle(&mut session).await;
+        set_outcome(&mut session).await;
         assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
         assert!(told.try_recv().is_err(), "at {revision}");
         put(&gate).await;
     }
-    settle(&mut session).await;
+    set_outcome(&mut session).await;
     assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
     for id in [NO_WATCHER, 1] {
         let progress = told.try_recv().unwrap().unwrap().read();
@@ -168,7 +168,7 @@ async fn no_answer_has_more_than_clients_take() {
     }
     let (responses, mut told) = mpsc::channel(16);
     let mut session = session(&gate, responses);
-    assert!(session.find_newest().await.is_ok());
+    assert!(session.update_newest().await.is_ok());
     session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
     session.watchers.woken().await;
     while matches!(session.serve().await, Ok(true)) {}
@@ -188,7 +188,7 @@ async fn a_write_wakes_only_the_watchers_of_its_key() {
     let gate = Gate::new(GroupOfOne::new());
     let (responses, _told) = mpsc::channel(1);
     let mut session = session(&gate, responses);
-    settle(&mut session).await;
+    set_outcome(&mut session).await;
     let ranges = [
         ("k", ""),
         ("a", "l"),
@@ -206,10 +206,10 @@ async fn a_write_wakes_only_the_watchers_of_its_key() {
         };
         session.watchers.insert(id, Watcher::new(&request, 1));
     }
-    session.watchers.park();
+    session.watchers.wait_at_dispatcher();
     put(&gate).await;
-    settle(&mut session).await;
+    set_outcome(&mut session).await;
     assert_eq!(session.watchers.collect_woken(), 3);
-    let due: Vec<_> = session.watchers.due(2, 2).map(|(id, _)| id).collect();
-    assert_eq!(due, [0, 1, 2]);
+    let active: Vec<_> = session.watchers.active(2, 2).map(|(id, _)| id).collect();
+    assert_eq!(active, [0, 1, 2]);
 }
