@@ -53,8 +53,8 @@ impl Fairness {
         }
     }
 
-    /// Adjusts the ceiling. `harms_other_groups` receives the largest load, and returns whether that load harms other groups. It is
-    /// called only if throttling is enabled and a large load was recorded.
+    /// Adjusts the ceiling. `harms_other_groups` receives the largest load. It is called only if throttling is enabled and a
+    /// large load was recorded.
     pub fn adjust_ceiling(&self, harms_other_groups: impl FnOnce(u32) -> bool) {
         let (peak_load, guaranteed) = (self.peak_load.swap(0, Relaxed), self.guaranteed());
         let new_ceiling = match self.ceiling() {

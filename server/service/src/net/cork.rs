@@ -66,8 +66,8 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         (Self(Arc::clone(&shared)), Self(shared))
     }
 
-    /// Polls `connection`, the future that uses the stream, until it ends or a write fails. To have its last bytes delivered, `connection`
-    /// must shut the stream down.
+    /// Polls `connection`, the future that uses the stream, until it ends or a write fails. To have its last bytes delivered,
+    /// `connection` must shut the stream down.
     pub fn drive(
         self,
         mut connection: impl Future<Output = ()> + Unpin,

@@ -92,7 +92,7 @@ impl<B: Backend> KvService<B> {
 
     /// Reads a range part by part, as fast as the client takes the parts.
     ///
-    /// `final_part` is the template for the final part, with the range's revision and count.
+    /// `final_part` holds the range's revision and count. It is sent with the last keys.
     async fn read_parts(
         self,
         group: GroupId,

@@ -74,7 +74,8 @@ impl Metrics {
         self.node.events.term(group).map(|_| group)
     }
 
-    /// Returns the page of one group. The node's own series describe all groups, so they are included only if `includes_node_series`.
+    /// Returns the page of one group. The node's own series describe all groups, so they are included only if
+    /// `includes_node_series` is set.
     pub(crate) async fn group_page(&self, group: GroupId, includes_node_series: bool) -> Response {
         let Some((etcd, counts)) = self.of_group(group).await else {
             return (

@@ -1,4 +1,6 @@
-// A tenant's continuous backup. A listing costs requests to the bucket, so it is repeated only on demand.
+// Lists the times to which a tenant's continuous backup can be restored. A listing sends requests to the bucket,
+// so it is repeated only on demand.
+// `h` creates an element, `fill` replaces its children, and `soft` creates dimmed text.
 
 import { call } from './api.js';
 import { command, fill, h, soft, table } from './dom.js';

@@ -1,4 +1,6 @@
-// What a cluster's directory knows: zones, the planner's moves and a group's record. The overview has the problems that follow from it.
+// Shows the state of the directory, which holds the cluster's metadata: zones, the planner's replica moves, and a group's record.
+// A survey is the directory's report of the cluster's status. A node's `wish` is the state that the operator has requested for it.
+// `h` creates an element, and `soft` creates dimmed text.
 
 import { DIRECTORY, call } from './api.js';
 import { card, counted, groupLink, h, number, size, soft, table, time } from './dom.js';
@@ -18,7 +20,7 @@ import { card, counted, groupLink, h, number, size, soft, table, time } from './
  */
 
 const MAX_ROWS = 20;
-/** @type {Record<string, string>} */
+/** The CSS class that colours each unhealthy node state. @type {Record<string, string>} */
 const TONES = { SILENT: 'LAGGING', DEAD: 'NO_LEADER' };
 /** @type {[string, number][]} */
 const UNITS = [['d', 86400e3], ['h', 3600e3], ['min', 60e3]];
@@ -71,7 +73,7 @@ export function directoryLine({ cluster, leader, directory, guardedCells, nodes 
 }
 
 /**
- * The directory's view of a node, where that adds to the node's own state.
+ * The directory's view of a node, if it adds information to the node's own report.
  * @param {Survey} survey
  * @param {number} id
  */
@@ -125,7 +127,7 @@ export function plannerCards({ moves, moveCount, blocked, blockedCount }) {
 const setting = (value, show) => value === undefined ? soft('the node’s default') : Number(value) ? show(value) : 'no limit';
 
 /**
- * A group's placement and policy, with its move or what blocks that.
+ * A group's placement and policy, with its replica move or the obstacle to that move.
  * @param {Survey} survey
  * @param {GroupRecord} record
  */
@@ -147,7 +149,7 @@ export function recordCards(survey, { groupId, voters, nodes, destination, isPin
 }
 
 /**
- * What became of a deleted group; nothing for any other.
+ * Describes the state of a deleted group. Returns nothing for any other group.
  * @param {GroupRecord | undefined} record
  */
 export function deletion(record) {

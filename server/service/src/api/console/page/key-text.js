@@ -1,10 +1,10 @@
-// Keys are arbitrary bytes. Their text has no invisible characters, and none that change the direction of writing.
+// Converts keys, which are arbitrary bytes, to text. Invisible characters and those that change the writing direction are escaped.
 
 import { fromBase64 } from './api.js';
 
 /** The characters that a table shows from each end of a long key. */
 const END_LENGTH = 80;
-/** This includes a space at either end, and stacked marks, which would cover other rows. */
+/** The characters to escape. They include a space at either end, and stacked combining marks, which would cover other rows. */
 const INVISIBLE = /(?! )[\p{C}\p{Z}\p{DI}]|^ | $|(?<=\p{M}{3})\p{M}/gu;
 const UTF8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 

@@ -1,11 +1,12 @@
 // The table of tenants. It searches and sorts all rows, and puts one page of them into the document.
+// `h` creates an element, `fill` replaces its children, and `soft` creates dimmed text.
 
 import { call } from './api.js';
 import { fill, groupName, h, names, number, size, soft, table, toggle } from './dom.js';
 import { STATES } from './map.js';
 
 /**
- * The figures are missing while no node reports them. A quota or a limit of 0 is none.
+ * The figures are missing while no node reports them. A quota or a limit of 0 means unlimited.
  * @typedef {{ id: number, name: string, nodes: number[], bytes?: number, quota?: number, limit?: number, rate: number,
  *   isThrottled: boolean, isFull: boolean, backupLag: number | null, state?: number }} Tenant
  * @typedef {{ title: string, key: (tenant: Tenant) => string | number, cell: (tenant: Tenant) => unknown, startsLow?: boolean }} Column
@@ -13,14 +14,14 @@ import { STATES } from './map.js';
 
 /** The choices for the rows of a page. */
 const PAGE_ROWS = [8, 50, 200];
-/** The rows are fetched again after this time for each of them. */
+/** The fetched rows stay cached for this time, multiplied by their number. */
 const FRESH_MS_PER_ROW = 0.5;
 
-/** @param {Tenant} tenant */
+/** The used fraction of the quota, or -1 without a quota. @param {Tenant} tenant */
 const share = ({ bytes = 0, quota }) => quota ? bytes / quota : -1;
 
 /**
- * A column of limits, in which none is the highest.
+ * A column of limits. An unlimited tenant sorts as the highest.
  * @param {string} title
  * @param {'quota' | 'limit'} field
  * @param {(value: number) => string} show

@@ -70,7 +70,7 @@ impl EncodedResponse {
 
 impl Part {
     /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
-    /// the watcher accepts fragments. `attach_reservation` attaches a memory reservation to each part.
+    /// the watcher accepts fragments. `attach_reservation` is applied to the bytes of each part.
     pub fn all(
         events: &[Event],
         accepts_fragments: bool,
