@@ -116,7 +116,7 @@ pub enum NodeError {
     Collector(#[from] tonic::transport::Error),
     #[error("whether clients need certificates or tokens changes only with a restart")]
     NeedsRestart,
-    /// The cluster's directory refuses the node, or the node's enrolment does not fit its log.
+    /// The directory (the group that lists all nodes) refuses the node, or has recorded another data directory for its id.
     #[error("{0}")]
     Enrolment(String),
     /// The bucket or its key file cannot be used.
@@ -163,6 +163,7 @@ pub struct Node {
     _waking: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
     background: JoinSet<()>,
+    /// The task that uploads the continuous backup.
     shipping: backup::Shipping,
 }
 
@@ -197,6 +198,7 @@ impl Node {
         Box::pin(Self::assemble(disk, settings))
     }
 
+    /// Opens the storage, starts the transport and the engine, and then the services and the background tasks.
     async fn assemble(disk: Arc<dyn Disk>, mut settings: NodeSettings) -> Result<Self, NodeError> {
         settings.config.node = enrolment::node_id(&settings).await?;
         let settings = Arc::new(settings);
@@ -206,6 +208,7 @@ impl Node {
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
         memory::bound_loads(&machine);
         let records = enrolment::open_records(config, &log)?;
+        // The leases of an imported group do not expire until it serves its tenant.
         machine.hold_leases_of(records.imports());
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api =
@@ -235,7 +238,8 @@ impl Node {
         };
         let engine = engine_config(config, &log, &memory);
         let host = Arc::new(if settings.mode.member().is_some() {
-            // As in etcd, an operator replaces a wiped member.
+            // As in etcd, a wiped member does not rejoin by itself. An outcast (a replica that a quorum recovery has left out)
+            // keeps its data.
             Host::start_without_rejoins(engine, parts)
                 .inspect(|host| records.keep_outcasts(host.supervision()))?
         } else {
@@ -352,6 +356,7 @@ impl Node {
             let flushed = host.shut_down();
             log.close();
             match flushed {
+                // The error is transient, and the log still has the entries that the store could not write.
                 Err(KvError::Store(error)) if error.passes() => {
                     tracing::warn!(%error, "the next start applies again what the store lacks");
                     Ok(())
@@ -413,6 +418,7 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
     tasks
 }
 
+/// Loads the API's certificates, if it uses TLS. A client without a certificate may connect only if it can send a token instead.
 fn certificates(
     config: &Config,
     policy: TlsPolicy,

@@ -5,7 +5,9 @@
 //! API ports, so its console queries them in this way.
 //!
 //! A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer. A node that
-//! shares any group with this one may ask for a drain. An enrolled node may ask for all of these.
+//! shares any group with this one may ask for a drain, which transfers all leaderships. An enrolled node (one that the cluster's
+//! directory lists) may ask for all of
+//! these.
 
 #[cfg(test)]
 mod tests;
@@ -27,8 +29,11 @@ use crate::tasks::{clocks, memory};
 /// A decoded request. Each variant goes to another part of the node.
 #[derive(Debug, PartialEq)]
 enum Request {
+    /// A request for members, leases, health or client addresses, or a notice about disk space.
     Groups(PeerRequest),
+    /// A request of a node that wants to enter the cluster.
     Join(Question),
+    /// A request for the size and the load of each local replica.
     Usage,
     Clock,
     Memory(MemoryNotice),
@@ -39,6 +44,7 @@ enum Request {
 fn decode(bytes: &[u8]) -> Request {
     let mut request = PeerRequest::decode(bytes).unwrap_or_default();
     match request.subject.take() {
+        // A field other than `subject` is set.
         _ if request != PeerRequest::default() => Request::Groups(request),
         Some(Subject::Enrol(node)) => Request::Join(Question::Enrol(node)),
         Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),

@@ -1,7 +1,7 @@
-//! Chooses the groups that a stopping node still uploads to the backup bucket.
+//! Chooses the groups that a stopping node still uploads ("ships") to the backup bucket.
 //!
 //! The node stays responsible for the groups that it led when its stop began, even after it has transferred their leadership.
-//! It uploads a group that it receives later only if that group changes.
+//! If it becomes the leader of another group during its stop, it uploads that group only if the group's data changes.
 //! Otherwise: 1. all nodes stop together; 2. they transfer all groups to each other; 3. each new leader lists each group in the
 //! bucket; 4. the time for the final uploads runs out before they begin.
 
@@ -14,6 +14,7 @@ pub(super) type Led = BTreeMap<GroupId, Term>;
 
 /// The state of a node's groups when its stop began.
 pub(super) struct Duties<V> {
+    /// The groups that the node led at that time.
     pub led: Led,
     /// The version of each group's state. A group that is missing here counts as changed.
     pub versions: BTreeMap<GroupId, V>,

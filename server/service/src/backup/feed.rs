@@ -41,6 +41,7 @@ const MAX_GAP_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots in a period. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
 
+/// The upload state of one group in one term.
 pub(super) struct Feed {
     group: GroupId,
     pub term: Term,
@@ -48,6 +49,8 @@ pub(super) struct Feed {
     first_version: Option<Version>,
     /// The timeline (the branch of the group's history) that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
+    /// Samples of the group's revision over time ("marks"), by which a restore finds the revision for a time. They also record
+    /// since when the bucket is behind.
     pub marks: Mutex<Marks>,
     /// Locked from taking a cut until the position has advanced to that cut.
     progress: Arc<tokio::sync::Mutex<Progress>>,
@@ -65,6 +68,7 @@ pub(super) struct Feed {
     error: Mutex<Option<String>>,
 }
 
+/// How far the bucket has the group.
 #[derive(Default)]
 struct Progress {
     position: Option<Position>,
@@ -75,16 +79,18 @@ struct Progress {
 }
 
 impl Progress {
+    /// Advances to the end of a shipment, which is one cut with its metadata.
     fn follow(&mut self, position: Position, shipment: &Shipment) {
         (self.position, self.version) = (Some(position), Some(shipment.cut.version));
         self.unproven = None;
     }
 }
 
+/// The result of one round.
 enum Outcome {
     /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
     NotReady,
-    /// No later point can be restored until a round has run that may upload a base, or transfer as much data.
+    /// The backup cannot advance until a round runs with the permits for a base.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
@@ -120,7 +126,7 @@ impl Feed {
         })
     }
 
-    /// Returns the age of the oldest change that the bucket lacks, and the error of the last round if it failed.
+    /// Returns the age of the oldest change that is not uploaded yet, and the error of the last round if it failed.
     pub(super) fn lag_and_error(&self) -> (Duration, Option<String>) {
         let lag = self
             .marks
@@ -140,16 +146,19 @@ impl Feed {
     }
 
     /// Whether this feed may upload the cut.
-    /// All members apply the same changes, so a deposed leader may continue until a quorum recovery.
+    /// All members apply the same changes, so a deposed leader may go on uploading, unless a quorum recovery has begun a new
+    /// timeline.
     fn may_ship(&self, cut: &Cut) -> bool {
         let lowest = |term| Timeline::of_term(self.group.0, term);
         cut.term() >= self.term.0 && lowest(cut.term()) == lowest(self.term.0)
     }
 
+    /// Returns this group's offset within a period. It spreads the timers of all groups.
     fn lead_time(&self, period: Duration) -> Duration {
         period / TIMER_SLOTS * (self.group.0 % TIMER_SLOTS)
     }
 
+    /// Runs the feed's three loops, once the node has read the directory's records from the bucket.
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
         if shipper
             .records
@@ -178,6 +187,7 @@ impl Feed {
         }
     }
 
+    /// Uploads a base whenever one is requested, with a pause after each.
     async fn ship_bases(self: &Arc<Self>, shipper: &Arc<Shipper>) {
         let (mut failures, mut next_base_at) = (0, Instant::now());
         loop {
@@ -196,6 +206,7 @@ impl Feed {
         }
     }
 
+    /// Periodically deletes the objects that are older than the retention needs.
     async fn prune(&self, shipper: &Arc<Shipper>) {
         let keep = shipper.settings.keep;
         let prune = || async {
@@ -281,9 +292,11 @@ impl Feed {
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_current) {
             Some(position) if is_idle => {
+                // The claim tells the next backup heartbeat that the group's backup is complete up to now.
                 shipper.claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
+            // The bucket has all changes, but the round has other work, such as a listing or a base.
             Some(_) => {}
             None => self.marks.lock().note_behind(now),
         }
@@ -407,6 +420,7 @@ impl Feed {
         Ok(outcome)
     }
 
+    /// Takes a cut that continues from `position`. Returns `None` if this feed may not upload it.
     fn cut(
         &self,
         shipper: &Shipper,

@@ -19,8 +19,10 @@ use crate::groups::{Backend, records};
 /// The last heartbeat that was uploaded.
 #[derive(Default)]
 pub(super) struct Sent {
+    /// Which of the node's two heartbeat objects was written. They are overwritten in turn.
     slot: bool,
     time: Time,
+    /// Each group's id, and where its backup ended.
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
@@ -52,6 +54,8 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             sleep_until_slot(interval, interval / 2).await;
+            // An unchanged heartbeat is repeated every `IDLE_INTERVALS` intervals. Half an interval is subtracted, so that timer
+            // jitter skips none.
             let idle = interval / 2 * (2 * IDLE_INTERVALS - 1);
             self.send_heartbeat(Time::now().minus(idle)).await;
         }

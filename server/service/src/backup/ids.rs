@@ -1,4 +1,4 @@
-//! Finds the group ids that occur in the backup bucket. The directory must not assign them again.
+//! Finds the group ids that occur in the backup bucket. The directory (the group that lists all groups) must not assign them again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::groups::{Backend, NodeParts};
 /// How long the creation of the first group waits for a listing of the bucket.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Tracks the first group id that the bucket does not use.
 pub(super) struct Ids {
     /// Whether the node was enrolled at its start. An empty bucket may then be a folder that is not mounted yet.
     expects_records: bool,
@@ -66,6 +67,7 @@ impl UsedIds for Shipper {
             let mut known = self.ids.known.lock();
             let mut unused = next.max(known.unused.unwrap_or(0));
             if std::mem::take(&mut known.was_unexpectedly_empty) || known.unused.is_none() {
+                // The bucket gives no reliable answer, so a large random number of ids is skipped.
                 unused = skip_blindly(unused);
             }
             *known.unused.insert(unused)

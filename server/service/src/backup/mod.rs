@@ -74,7 +74,8 @@ enum Trigger {
     Stop,
 }
 
-/// Runs the uploads of this node: the groups that it leads, the directory's records, and its backup heartbeats.
+/// Runs the uploads of this node: the groups that it leads, the records of the directory (the group that lists all groups), and its
+/// backup heartbeats.
 pub(crate) struct Shipper {
     node: NodeParts,
     settings: BackupSettings,
@@ -84,9 +85,11 @@ pub(crate) struct Shipper {
     duties: OnceLock<Duties<Version>>,
     records: RecordsFeed,
     ids: ids::Ids,
+    /// Postpones deletions after a start, or after a jump of the wall clock.
     hold: Mutex<Hold>,
-    /// The contents of the next backup heartbeat.
+    /// The contents of the next backup heartbeat, an object that states up to which time each group's backup is complete.
     known: Mutex<Heartbeats>,
+    /// The last backup heartbeat that was uploaded.
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
     /// The error of each maintenance job whose last attempt has failed. Jobs that concern the whole node have group 0.
     job_errors: Mutex<BTreeMap<(GroupId, &'static str), String>>,
@@ -94,11 +97,14 @@ pub(crate) struct Shipper {
     wake: Notify,
     uploads: Arc<Semaphore>,
     large_transfers: Arc<Semaphore>,
+    /// The permits for overdue slices of large groups.
     backlogs: Arc<Semaphore>,
     /// Limits the console to listing one tenant at a time.
     listings: Arc<Semaphore>,
+    /// How often revisions were compacted before their upload.
     gaps: Counter,
     failures: Counter,
+    /// When a failure was last logged.
     logged: Mutex<Option<Instant>>,
 }
 
@@ -194,6 +200,7 @@ impl Shipper {
         })
     }
 
+    /// The main loop. Once a second it updates the feeds, and samples each group's revision for restores to a point in time.
     async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
         let (mut tasks, mut final_uploads) = (JoinSet::new(), JoinSet::new());
         tasks.spawn_boxed(Arc::clone(&self).send_heartbeats());
@@ -280,6 +287,7 @@ impl Shipper {
         }
     }
 
+    /// Stores or clears the error of a maintenance job, for the node's status.
     fn record_job_result(&self, group: GroupId, job: &'static str, error: Option<&Error>) {
         let what = match group.0 {
             0 => job.to_owned(),
@@ -429,7 +437,7 @@ impl Shipper {
         BackUpResponse { groups }
     }
 
-    /// Returns the age of the oldest write that the bucket lacks. `None` if this node does not upload the group.
+    /// Returns the age of the oldest write that is not uploaded yet. `None` if this node does not upload the group.
     pub fn lag(&self, group: GroupId) -> Option<Duration> {
         Some(self.feeds.lock().get(&group)?.0.lag_and_error().0)
     }

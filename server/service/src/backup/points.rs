@@ -1,4 +1,7 @@
 //! Lists the bucket to find the points to which a tenant can be restored.
+//!
+//! A tenant keeps its identity when a restore replaces its group, so it can have had several groups. A timeline is one branch of a
+//! group's history.
 
 use std::sync::Arc;
 
@@ -41,6 +44,7 @@ impl Shipper {
 fn list(archive: &Archive, groups: &[u32]) -> Result<Vec<(Timeline, Range)>, Error> {
     let mut found = Vec::new();
     for &group in groups {
+        // `pieces` lists a group's objects, and `lines` splits them by timeline.
         for line in lines(&archive.pieces(group)?) {
             let timeline = line[0].name.timeline;
             found.extend(ranges(line).into_iter().map(|range| (timeline, range)));

@@ -29,6 +29,7 @@ use crate::groups::Backend;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The state of the backup of the records on this node.
 pub(super) struct RecordsFeed {
     /// The name of the newest records in the bucket. `None` if this node has not read any.
     pub newest: watch::Sender<Option<RecordsName>>,
@@ -57,6 +58,7 @@ impl RecordsFeed {
         *self.newest.borrow()
     }
 
+    /// Whether this node's records are known to descend from the newest ones in the bucket.
     fn is_proven(&self) -> bool {
         *self.proven.lock() == self.newest()
     }
@@ -77,7 +79,7 @@ impl Shipper {
         group.and_then(|group| self.node.events.leader(group)) == Some(self.node.about.node)
     }
 
-    /// Returns the position of this node's copy of the records.
+    /// Returns the position (generation, revision and term) of this node's copy of the records.
     /// `None` if the node has just joined, and so has revision 0 and lacks the groups.
     ///
     /// The position includes the leader's term, so that each new leader uploads. Otherwise: 1. a node with a wrong URL is
@@ -92,6 +94,7 @@ impl Shipper {
         ))
     }
 
+    /// Keeps the bucket's records up to date with this node's copy. Never returns.
     pub(super) async fn ship_records(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {
@@ -125,6 +128,7 @@ impl Shipper {
         }
     }
 
+    /// Periodically deletes old copies of the records, if this node leads the directory.
     pub(super) async fn prune_records(self: Arc<Self>) {
         let keep = self.settings.keep;
         let prune = || async {
@@ -170,6 +174,7 @@ impl Shipper {
         self.sync_records(Trigger::Interval).await
     }
 
+    /// Runs [`Self::compare_records`] on a blocking thread, and stores its result.
     pub(super) async fn sync_records(self: &Arc<Self>, trigger: Trigger) -> Result<(), Error> {
         let sync_lock = Arc::clone(&self.records.sync_lock).lock_owned().await;
         let synced = self.work(move |this, archive| {
@@ -204,6 +209,7 @@ impl Shipper {
         if known.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
+        // If the known object is still reliable, only newer ones are listed.
         let trusted = known.filter(|known| {
             matches!(trigger, Trigger::Interval | Trigger::Stop)
                 && (self.records.is_proven() || !may_upload)

@@ -1,7 +1,8 @@
 //! Brings running nodes under a directory, the group that lists the cluster's nodes and groups.
 //!
 //! `cluster init` creates ("founds") the directory. An adoption enrols nodes that already have groups.
-//! An enrolled node refuses peers that are not enrolled, so nodes that share groups are always enrolled together.
+//! A node is enrolled when the directory has bound its id to its incarnation, the random id of its data directory. An enrolled node
+//! refuses peers that are not enrolled, so nodes that share groups are always enrolled together.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use tonic::Status;
 use super::{Agent, dialable};
 use crate::config::NO_GROUP;
 
-/// How long an adoption reserves ("claims") a node that it has not enrolled yet.
+/// How long a claim lasts. An adoption or a recovery claims a node, so that no concurrent one can use that node.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// How long an adoption waits for the leaders of the adopted groups to report them.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,6 +93,9 @@ impl Agent {
         Ok(())
     }
 
+    /// Describes this node and its groups for an adoption, or its records for a recovery.
+    ///
+    /// A nonzero `request.claim` also claims the node. That fails while another claim lasts.
     pub(super) async fn description(
         &self,
         request: DescribeRequest,
@@ -139,6 +143,7 @@ impl Agent {
         Ok(description)
     }
 
+    /// Requests the [`Self::description`] of any node, including this one.
     pub(super) async fn describe_peer(
         &self,
         node: NodeId,
@@ -269,6 +274,7 @@ impl Agent {
         self.enrol_as_founder(records).await
     }
 
+    /// Enrols this node in the directory that it creates, unless it is enrolled already.
     async fn enrol_as_founder(&self, records: Records) -> Result<(), Status> {
         let _enrolling = self.enrolling.lock().await;
         if self.is_enrolled() {

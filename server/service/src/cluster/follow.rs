@@ -1,4 +1,7 @@
 //! Sends this node's reports to the directory's leader, and updates the local copy of the records from the responses.
+//!
+//! The directory is the group that holds a record of each node and each group. The local copy counts as current for the time
+//! [`CURRENT`] after a response of its leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,6 +33,7 @@ impl Agent {
         self.outbox.1.notify_one();
     }
 
+    /// Builds this node's report. The leader responds to an urgent report at once, and holds any other until the records change.
     pub(super) async fn report(&self, is_urgent: bool) -> ReportRequest {
         let (capacity_bytes, free_bytes) = self.node.disk_space().await.unwrap_or_default();
         let mut node = self.own_record();
@@ -47,7 +51,7 @@ impl Agent {
         follow::with_condition(report, condition.into())
     }
 
-    /// Sends a report, and applies the records in the response.
+    /// Sends a report, and applies the records in the response. The response's term is 0 unless the peer is the leader.
     async fn exchange(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
         // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
         let limit = if report.is_urgent {
@@ -101,7 +105,8 @@ impl Agent {
 
     /// Transfers leaderships to `peer` if this node is cut off from `named`, the directory's leader, which `peer` still reaches.
     ///
-    /// This concerns the groups in which both are voters. This node can neither replicate to `named`, nor have it replaced.
+    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `named` nor ask the
+    /// directory to replace it.
     fn transfer_if_cut_off(&self, peer: NodeId, named: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
@@ -149,7 +154,8 @@ impl Agent {
     }
 
     /// Sends the queued updates to the directory's leader.
-    /// Once in a period it adds the voters that do not work ("unfit"), and the sizes of the groups that this node leads.
+    /// Once in each `UNFIT_PERIOD` it adds the voters that make no progress ("unfit"), and the sizes of the groups that this node
+    /// leads.
     pub(super) async fn send_updates(self: Arc<Self>) {
         let (mut reported, mut reported_to, mut due) = (HashMap::new(), None, Instant::now());
         loop {
@@ -198,6 +204,7 @@ impl Agent {
         }
     }
 
+    /// Returns the sizes of the groups that this node leads, if they differ enough from those last reported.
     fn changed_sizes(&self, reported: &HashMap<u32, u64>) -> HashMap<u32, u64> {
         let machine = self.node.host.machine();
         let sizes = self.node.events.led().into_iter();

@@ -1,6 +1,6 @@
 //! The enrolment of a node that was started with `--join`: its requests, and the responses of the nodes that it names.
 //!
-//! Enrolment binds a node id to one data directory for ever.
+//! Enrolment makes the directory (the group that lists all nodes and groups) bind a node id to one data directory for ever.
 //! A seat is a machine's fixed number, under which each new disk gets a new node id.
 
 use std::net::UdpSocket;
@@ -133,7 +133,8 @@ impl Agent {
         !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
     }
 
-    /// Makes one attempt to enrol. A node that has groups asks to be adopted, together with the other members of those groups.
+    /// Makes one attempt to enrol. A node that has groups asks to be adopted, which enrols it together with the other members of
+    /// those groups.
     pub async fn try_to_join(&self) -> Result<(), Status> {
         let (own, addresses) = (
             self.node.transport.config(),
@@ -208,6 +209,8 @@ impl Agent {
                 self.submit(Order::Adopt(request)).await?;
             }
             Question::Seat(seat) => {
+                // The read barrier updates the local records. Seat `n` then gets the first unused id of `n`, `n + SEAT_STRIDE`, and
+                // so on.
                 self.submit(Order::Barrier(multiraft_proto::cluster::SurveyRequest {}))
                     .await?;
                 let catalog = self.records().read();

@@ -42,6 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Leader {
     agent: Arc<Agent>,
     group: GroupId,
+    /// The state machine that makes the decisions.
     core: Mutex<leader::Leader>,
     /// Locked from the decision on a change until the change is applied.
     storage: tokio::sync::Mutex<Storage>,
@@ -66,6 +67,7 @@ impl Agent {
         (events.leader(group) == Some(self.node.about.node)).then_some((group, term))
     }
 
+    /// Runs a [`Leader`] whenever this node is the Raft leader of the directory. Never returns.
     pub(super) async fn lead(self: Arc<Self>) {
         loop {
             if let Some((group, term)) = self.led_directory() {
@@ -93,6 +95,7 @@ impl Agent {
 }
 
 impl Leader {
+    /// Blocks the writes of earlier leaders, and loads the records from the directory's group.
     async fn begin(agent: &Arc<Agent>, group: GroupId, term: Term) -> Result<Arc<Self>, Status> {
         let storage = Storage::fence(Arc::clone(&agent.node.host), group).await?;
         let log = storage.read().await?;
@@ -120,10 +123,12 @@ impl Leader {
         })
     }
 
+    /// Returns the term. Fails if this node knows that it no longer leads.
     fn check(&self) -> Result<Term, Status> {
         self.view().and_then(|view| self.core.lock().check(&view))
     }
 
+    /// As [`Self::confirm_leadership`], but requests a read index only if the process was paused, and so may have been deposed.
     async fn confirm_if_paused(&self) -> Result<Term, Status> {
         if self.core.lock().was_paused(now()) {
             return self.confirm().await;
@@ -131,6 +136,7 @@ impl Leader {
         self.check()
     }
 
+    /// Confirms the leadership with a read index, and returns the term.
     async fn confirm(&self) -> Result<Term, Status> {
         let host = &self.agent.node.host;
         let confirmed = host.read_index_within(self.group, READ_TIMEOUT).await;
@@ -155,6 +161,7 @@ impl Leader {
         writing.await.unwrap_or_else(|_| Err(no_leader()))
     }
 
+    /// Steps the state machine, and writes each batch of records that it asks for, until it is done with the input.
     async fn run_steps(&self, mut input: Input) -> Result<Changed, Status> {
         let storage = self.storage.lock().await;
         loop {
@@ -184,10 +191,12 @@ impl Leader {
         self.confirm_if_paused().await.map_or(0, |term| term.0)
     }
 
+    /// Returns the state of the cluster, as this leader sees it.
     pub fn survey(&self) -> SurveyResponse {
         self.core.lock().directory().survey(self.agent.id())
     }
 
+    /// Runs [`Self::compare_records`] for these nodes concurrently, each with a timeout.
     async fn notify(&self, nodes: Vec<NodeId>) {
         let compare = |node| timeout(COMPARE_INTERVALS[1], self.compare(node));
         join_all(nodes.into_iter().map(compare)).await;
@@ -210,6 +219,7 @@ impl Leader {
         Ok(())
     }
 
+    /// Periodically compares records with the nodes that send no reports. Never returns.
     async fn keep_notifying(&self) {
         loop {
             let (nodes, interval) = self.core.lock().next_comparison(self.agent.node.about.node);
@@ -218,12 +228,14 @@ impl Leader {
         }
     }
 
+    /// Carries out an order, and returns its outcome.
     pub async fn execute(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Without this read index, a deposed leader would respond from stale records.
         self.confirm().await?;
         if leading::needs_reports(&order) {
             self.await_reports().await;
         }
+        // After a rollback of disks, group ids that may be in use are skipped first.
         if let Some(skip) = self.agent.skip_before(&order).await {
             self.decide(&skip).await?;
         }
@@ -321,6 +333,7 @@ impl Leader {
         Ok(changed)
     }
 
+    /// Records new groups, and waits until their nodes have started them.
     async fn create(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
         let mut changed = self.decide(order).await?;
         let records = self.agent.records();
@@ -342,6 +355,7 @@ impl Leader {
         Ok(changed)
     }
 
+    /// Enrols running nodes that already have groups, and waits for the records of those groups.
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
         let claim = self.core.lock().directory().cluster().directory_id;
         let found = self.agent.find_nodes(Vec::new(), &request, claim).await?;

@@ -28,7 +28,8 @@ use self::silence::Monitored;
 const DIAL_TIME: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
-/// The silence after which the control lane pings a peer with open calls. The other lanes ping twice in an election timeout.
+/// The time without received data after which the control lane pings a peer that has open calls. The other lanes ping twice in an
+/// election timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
 const PING_ELECTIONS: u32 = 5;
@@ -40,7 +41,7 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of one stream on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The largest request head that peers of all releases accept from a tunnel.
+/// The largest request head (its HTTP headers) that peers of all releases accept from a tunnel.
 pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
 /// The largest head on [`Lane::LargeHeads`]. It holds a client's own headers, and the 64 KiB of certificates that TLS admits.
 pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
@@ -71,6 +72,7 @@ pub(crate) enum CallFailure {
     Lost,
 }
 
+/// The connections of this node to all peers.
 #[derive(Clone)]
 pub(crate) struct Links {
     transport: Arc<TcpTransport>,
@@ -78,6 +80,7 @@ pub(crate) struct Links {
     by_peer: Arc<Mutex<BTreeMap<Key, SharedLink>>>,
 }
 
+/// The connection of one lane to one peer, which all calls on that lane share.
 #[derive(Clone, Default)]
 struct SharedLink {
     /// Locked during a dial.
@@ -142,6 +145,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
     }
 }
 
+/// The result of the last dial.
 #[derive(Default)]
 enum Link {
     #[default]
@@ -206,6 +210,7 @@ impl Links {
         self.by_peer.lock().entry(key).or_default().clone()
     }
 
+    /// Returns the open connection, or dials a new one. Returns `None` if the dial fails, or another has just failed.
     async fn open(
         &self,
         key @ (peer, lane): Key,
@@ -254,6 +259,7 @@ impl Links {
         dialling.await.ok()?
     }
 
+    /// Opens a tunnel, and starts HTTP/2 on it with the settings of its lane.
     async fn dial(
         &self,
         (peer, lane): Key,

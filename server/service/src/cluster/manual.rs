@@ -1,6 +1,9 @@
 //! Keeps the directory's records in step when an operator starts or changes groups manually, without the planner.
 //!
 //! A node without a directory has no records to check or update.
+//!
+//! The directory is the group that holds a record of each node and each group. Its planner chooses the members of each group that
+//! is not pinned. An order is a request to the directory's leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -121,7 +124,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Pins a group before this node joins it, unless the node already has the wanted role.
+    /// Pins a group before this node joins it, unless the node already has the wanted role. Fails while the node is an outcast: it
+    /// still has a replica that a quorum recovery has left out.
     pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
         if (self.records().read().group(group.0))
             .is_some_and(|record| record.outcasts.contains(&self.id()))
@@ -136,6 +140,7 @@ impl Agent {
             Some(present) if self.node.events.is_ready(group) && role(&present) == role(wanted) => {
                 return Ok(());
             }
+            // The replica lacks its state or the wanted role, so the join changes the group.
             Some(_) => {}
         }
         self.pin(group).await
@@ -188,6 +193,7 @@ impl Agent {
         }
     }
 
+    /// Submits an order, and waits for at most [`BEST_EFFORT_TIMEOUT`].
     async fn submit_briefly(&self, order: Order) -> Result<(), Status> {
         let outcome = timeout(BEST_EFFORT_TIMEOUT, self.submit(order)).await;
         outcome.map_err(|_| no_leader())?.map(drop)

@@ -63,6 +63,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Agent {
     node: NodeParts,
     pub links: Links,
+    /// The source of the group ids that must be skipped after a rollback of disks.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
@@ -72,7 +73,7 @@ pub(crate) struct Agent {
     new_replicas: Notify,
     /// The start time and the result of the last read barrier in [`Self::confirm`].
     confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
-    /// Locked while a replica is exported to a file, so that no other export takes the free space that it has checked.
+    /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     /// It holds the id and the time of the last claim, by which an adoption or a recovery reserves this node.
@@ -165,7 +166,7 @@ impl Agent {
         }
     }
 
-    /// Applies records to the local copy of an enrolled node, unless they come from another history.
+    /// Applies records to the local copy of an enrolled node, unless they contradict it, as after a rollback of disks.
     fn apply_records(&self, records: Records) {
         if self.records().read().contradicts(&records) {
             return self.log_two_histories();
@@ -176,6 +177,7 @@ impl Agent {
         }
     }
 
+    /// Logs that a peer's records contradict the local ones, once for each conflict.
     fn log_two_histories(&self) {
         if self.records().record_contradiction() {
             tracing::error!(

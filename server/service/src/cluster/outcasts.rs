@@ -7,7 +7,7 @@
 //! | `GROUP-MILLISECONDS.db` | An outcast on an enrolled node | When the process has run with the file for a day |
 //! | `GROUP-MILLISECONDS-kept.db` | Any other replica | By an operator |
 //!
-//! The purge of a tenant deletes both kinds.
+//! Both kinds are deleted when their group is purged, which is its final deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -27,8 +27,11 @@ use tonic::codegen::StdError;
 use super::Agent;
 use crate::groups::snapshot_file;
 
+/// The time between two searches for expired files.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
+/// The time between two searches for replicas to export.
 const EXPORT_PERIOD: Duration = Duration::from_millis(500);
+/// The end of the name of a file that never expires.
 const KEPT_SUFFIX: &str = "-kept.db";
 
 /// The time at which this process first saw each export. A file's timestamp is not used, because the wall clock may be wrong.
@@ -101,12 +104,14 @@ impl Agent {
                     Err(error) if failed.insert(group) => {
                         tracing::warn!(%group, error, "a replica stays, because its export fails");
                     }
+                    // The failure of this group was logged before.
                     Err(_) => {}
                 }
             }
         }
     }
 
+    /// Deletes expired files periodically. Never returns.
     pub(super) async fn expire_exports(self: Arc<Self>) {
         let mut first_seen = FirstSeen::new();
         loop {
@@ -122,6 +127,7 @@ impl Agent {
         }
     }
 
+    /// Deletes the files that have expired. Returns the others, each with the time at which it was first seen.
     fn delete_expired(&self, known: &FirstSeen) -> io::Result<FirstSeen> {
         let mut remaining = FirstSeen::new();
         for file in fs::read_dir(self.exports())? {

@@ -1,6 +1,9 @@
 //! The client and the server of the gRPC service `Peer`, by which enrolled nodes call each other.
 //!
 //! The calls run through tunnels on the Raft port. A call to this node itself is made directly.
+//!
+//! A node is enrolled if the directory, the group that lists all nodes and groups, has a record of it. Such a node sends periodic
+//! reports and orders (requests for changes) to the directory's leader.
 
 use std::sync::Arc;
 
@@ -29,6 +32,7 @@ impl Agent {
         Routes::new(service.max_decoding_message_size(ANSWER_BYTES)).into_axum_router()
     }
 
+    /// Returns a client for the node at this address.
     pub(super) fn peer_at(&self, peer: NodeId, address: PeerAddress) -> PeerClient<Channel> {
         PeerClient::new(self.links.channel(peer, address)).max_decoding_message_size(ANSWER_BYTES)
     }
@@ -38,6 +42,7 @@ impl Agent {
         address(&self.records().read().node(node)?.raft_address)
     }
 
+    /// Returns a client for a node, at the address in its record.
     pub(super) fn peer(&self, peer: NodeId) -> Result<PeerClient<Channel>, Status> {
         let address = self.address_of(peer.get()).ok_or_else(no_leader)?;
         Ok(self.peer_at(peer, address))
@@ -88,6 +93,7 @@ impl Peer for Agent {
                 "the node belongs to another directory",
             ));
         }
+        // Term 0 tells the sender that this node is not the leader.
         let term = match self.leader() {
             Some(leader) => leader.take_report(report).await,
             None => 0,

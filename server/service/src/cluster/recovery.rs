@@ -1,4 +1,6 @@
 //! The calls for two recoveries after a lost quorum: that of an ordinary group, and that of the directory.
+//!
+//! The directory is the group that holds a record of each node and each group.
 
 use std::time::Duration;
 
@@ -62,7 +64,8 @@ impl Agent {
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        // Each survivor grants one claim at a time, so two recoveries cannot create the same generation.
+        // A claim reserves a surviving node for one recovery. Each survivor grants one at a time, so two recoveries cannot create
+        // the same generation.
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self
@@ -80,6 +83,7 @@ impl Agent {
             match recovery.next()? {
                 Next::Claim(node) => recovery.on_copy(&node, self.copy_of(&node, claim).await),
                 Next::Probe(node) => recovery.on_copy(&node, self.copy_of(&node, 0).await),
+                // The new directory is created ("founded") from these records.
                 Next::Found(records, survivors) => break (records, survivors),
             }
         };
@@ -107,6 +111,9 @@ impl Agent {
         Ok(outcome.changed.unwrap_or_default())
     }
 
+    /// Requests a node's copy of the records. A nonzero `claim` also reserves the node for this recovery.
+    ///
+    /// Returns `None` if the node does not respond, or runs with another data directory than its record names.
     async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
         let request = DescribeRequest {
             wants_records: true,

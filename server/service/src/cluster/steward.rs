@@ -1,6 +1,8 @@
 //! Runs the steward, the task that makes this node's replicas agree with the directory's records.
 //!
 //! The [decisions](multiraft_server_cluster::internal::steward) are made elsewhere. This file carries out their actions.
+//!
+//! The directory is the group that holds a record of each node and each group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use crate::groups::records::now;
 /// The minimum time between two comparisons of all replicas with their records.
 /// The period grows if a scan would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
+/// The pause between two scans, as a multiple of the time that a scan takes.
 const SCAN_SHARE: u32 = 500;
 
 impl Replicas for Agent {
@@ -39,10 +42,13 @@ impl Replicas for Agent {
         self.node.events.has_left(group)
     }
 
+    /// Whether a quorum recovery has left this replica out.
     fn is_outcast(&self, group: GroupId) -> bool {
         self.node.host.supervision().is_outcast(group)
     }
 
+    /// Returns the name, the port and the fence that the replica has applied. After a fence, a group refuses its former name or all
+    /// clients.
     fn logged(&self, group: GroupId) -> Logged {
         let machine = self.node.host.machine();
         let port = machine
@@ -78,6 +84,7 @@ impl Agent {
         steward::sighting(group, membership, self.logged(group))
     }
 
+    /// Calls `decide` with the steward's view: the current records and the local replicas.
     pub(super) fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
         // The leader is checked first, so the records are at least as new as that leader has confirmed.
         let is_current = self.records().current_leader().is_some();
@@ -89,6 +96,7 @@ impl Agent {
         })
     }
 
+    /// Starts a task for each group that differs from its record. Never returns.
     pub(super) async fn steward(self: Arc<Self>) {
         let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
         let (mut changes, mut seen, mut next_scan) =
@@ -107,6 +115,7 @@ impl Agent {
                     self.node.events.groups()
                 }
                 () = self.new_replicas.notified() => {
+                    // A short delay lets one scan cover many new replicas.
                     next_scan = next_scan.min(Instant::now() + 5 * STEP_PAUSES[0]);
                     continue;
                 }
@@ -173,6 +182,7 @@ impl Agent {
             Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
             Action::Publish(update) => self.publish(group, update),
             Action::Stop => host.cast_out(group),
+            // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::SetAside => {
                 self.export_outcast(group).await?;
                 // The group may have come to need this replica again during the export.

@@ -4,6 +4,8 @@
 //! fence      written by each leader before it reads; all its writes are conditional on this key's revision
 //! cluster    node/0000000003    group/1000000007
 //! ```
+//!
+//! The directory is the group that holds a record of each node and each group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +57,7 @@ fn puts(records: &Records) -> Vec<PutRequest> {
 pub(super) struct Storage {
     host: Arc<Host<KvMachine>>,
     group: GroupId,
+    /// The revision at which this leader has written the key `fence`.
     fence: i64,
     /// Keeps the group's index in memory. An entry for an unloaded group may have no outcome.
     _pin: IndexPin,

@@ -1,4 +1,5 @@
-//! Makes the directory skip the group ids that it may have assigned before a rollback of its disks.
+//! Makes the directory (the group that lists all groups) skip the group ids that it may have assigned before a rollback of its
+//! disks.
 //!
 //! Otherwise: 1. all volumes are set back to earlier copies; 2. a new tenant gets the id of one that the rollback has
 //! dropped; 3. the two share a folder in the backup bucket, and each one's certificates open the other's data.
@@ -14,7 +15,7 @@ use super::Agent;
 use crate::groups::{Backend, NodeParts};
 
 /// How many ids are skipped if no bucket shows which are in use.
-/// The number is random, because the history that a rollback has dropped may have skipped ids too.
+/// The number is random, because the directory may also have skipped ids before the rollback.
 const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
 
 /// A source, independent of the node's disk, of the ids that the directory has assigned.
@@ -23,7 +24,7 @@ pub(crate) trait UsedIds: Send + Sync {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32>;
 }
 
-/// Returns an id that a dropped history is unlikely to have reached from `next`.
+/// Returns `next` plus a large random number. The directory is unlikely to have reached that id before a rollback.
 pub(crate) fn skip_blindly(next: u32) -> u32 {
     next.saturating_add(rand::random_range(BLIND_SKIP))
 }
@@ -39,7 +40,7 @@ impl UsedIds for RandomSkip {
 }
 
 /// Returns the source for a node without a bucket.
-/// Such a node needs one only with TLS, because only certificates outlive a rollback there.
+/// Such a node needs one only with TLS, because tenants' certificates are then the only place where a lost id survives.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
         Some(Arc::new(RandomSkip::default()))

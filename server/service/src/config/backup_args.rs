@@ -22,6 +22,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 pub struct BackupSettings {
     pub(crate) access: Access,
     pub(crate) interval: Duration,
+    /// How long each point in time stays restorable.
     pub(crate) keep: Keep,
 }
 

@@ -1,7 +1,7 @@
 //! Reads the configuration file, which is JSON or TOML. It has a field for each flag, spelt `data-dir`, `data_dir` or `dataDir`.
 //!
 //! The message `MultiRaftConfig` in proto3 JSON is a valid file.
-//! Its five fields, in their two proto3 spellings, keep their proto3 meaning: the number 0 means that the field is not set.
+//! For its five fields, in snake case or camel case, the number 0 means that the field is not set, as in proto3.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -66,6 +66,7 @@ pub(super) fn read<'a>(
     Ok(fields)
 }
 
+/// Returns a string, a number or a boolean as the text of a flag's value.
 fn word(value: Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text),
@@ -142,6 +143,7 @@ fn of_message(
     let file: MultiRaftConfig = message
         .transcode_to()
         .expect("the descriptor is the type's own");
+    // Only one field of the message is set, so the first value that is found is that field's.
     for (field, time) in [
         ("heartbeat_period", file.heartbeat_period),
         ("election_timeout", file.election_timeout),

@@ -62,7 +62,7 @@ fn level(name: &str) -> Option<LevelFilter> {
 
 /// Translates the value of `--log-level` to the syntax of [`EnvFilter`], and rejects a value that matches no target.
 ///
-/// That filter takes any unknown word for a target and logs nothing else, so a misspelt level would turn the log off.
+/// That filter treats an unknown word as the only target to log, so a misspelt level would turn the log off.
 fn directives(text: &str) -> Result<String, String> {
     let no_level =
         |word: &str| format!("`{word}` is no level: write error, warn, info, debug, trace or off");

@@ -27,15 +27,17 @@ pub(crate) struct MemoryShares {
     pub entry_cache: usize,
     /// Committed entries that wait to be applied.
     pub applying: usize,
+    /// Writes that await their result (`--queue-size`).
     pub proposals: usize,
     pub clients: ClientLimits,
     /// The limit for a single response that exceeds the budget in `clients`. A response takes twice its size while it is encoded.
     pub large_response: usize,
-    /// The part of the budget in `clients` that such a response reserves, because the memory does not suffice for both.
+    /// The bytes that such a large response also takes from the budget in `clients`. It is 0 if the memory suffices for both.
     pub large_deposit: usize,
 }
 
 impl MemoryShares {
+    /// Returns the budgets of a node without indexes. `machine_bytes` is the memory limit of the machine or cgroup.
     pub fn of(settings: &NodeSettings, machine_bytes: Option<u64>) -> Self {
         Self::beside(settings, machine_bytes, 0)
     }
@@ -43,6 +45,7 @@ impl MemoryShares {
     /// Returns the budgets that remain while the indexes take `index_bytes`.
     pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
+        // The default is half of the machine's memory, or 4 GiB if that is unknown.
         let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
         let total = settings.memory.unwrap_or_else(of_machine).max(MIN_BYTES);
         let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -55,6 +58,7 @@ impl MemoryShares {
             None => unused / 3,
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
+        // A buffer whose flag was not set gets its share of the memory, up to its default size.
         let buffer = |flag, bytes: u64, share: u64| match bytes {
             DEFAULT_BUFFER_BYTES if !is_given(flag) => size(share.clamp(MIN_BUFFER_BYTES, bytes)),
             _ => size(bytes),
@@ -75,6 +79,7 @@ impl MemoryShares {
             let max = DEFAULT_BUFFER_BYTES * 3 / 4;
             // A range over many small keys takes memory in proportion to their index.
             let left = unused.saturating_sub(index_bytes);
+            // The response may take two fifths of the rest, which is four fifths while it is encoded.
             (size(max.min(left / 5 * 2)), answer_bytes / 2)
         } else if has_spare {
             (size(spare.min(MAX_RESPONSE_BYTES)), 0)

@@ -3,7 +3,7 @@
 //!
 //! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
 //!
-//! The service reads all its settings from one private `NodeSettings`. To add a setting, add a field there, a flag in
+//! The node reads all its settings from one private `NodeSettings`. To add a setting, add a field there, a flag in
 //! `config/cluster_args.rs`, and a `#[doc(hidden)]` field of `Tuning`. Do not add a field to `Config` or `ClientLimits`: that
 //! would break the released API.
 

@@ -7,7 +7,7 @@ use super::EtcdMember;
 /// Whether a node serves many groups, or acts as one etcd member.
 #[derive(Debug)]
 pub(crate) enum Mode {
-    /// Any number of groups. A request selects one, and the node's roles guard the node's own services.
+    /// Any number of groups. A request selects one, and the clients' roles on the node guard the node's own services.
     Groups,
     /// One group, in the place of an etcd member.
     EtcdMember(Box<EtcdMember>),

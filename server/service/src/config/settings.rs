@@ -52,6 +52,7 @@ pub struct Settings {
     rows: Vec<Row>,
 }
 
+/// One setting: its flag, its values, and their source.
 #[derive(Debug)]
 struct Row {
     flag: Arg,
@@ -76,7 +77,8 @@ pub(super) fn with_all_flags(command: Command) -> Command {
     ServeArgs::augment_args(command).args(cluster)
 }
 
-/// Returns a `--node` flag with the value of `--seat`, as a provisional id. The node finds its real id when it starts.
+/// Returns a `--node` flag with the value of `--seat` (a machine's fixed number), as a provisional id. The node finds its real id
+/// when it starts.
 fn node_of_seat(rows: &[Row]) -> Result<Option<OsString>, ConfigError> {
     let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
     match (value("seat"), value("node")) {
@@ -89,7 +91,8 @@ fn node_of_seat(rows: &[Row]) -> Result<Option<OsString>, ConfigError> {
 
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
-        // The rules between flags are checked in `load`, with the file's values and without the switches that are off.
+        // `load` checks which flags require or exclude each other. It also knows the file's values, and ignores switches that are
+        // off.
         with_usual_spellings(with_all_flags(command)).mut_args(|flag| {
             flag.required(false)
                 .requires(Resettable::Reset)

@@ -19,6 +19,7 @@ pub fn with_usual_spellings(command: Command) -> Command {
         .mut_subcommands(with_usual_spellings)
 }
 
+/// Makes one flag accept these spellings.
 fn relax(flag: Arg) -> Arg {
     if matches!(flag.get_action(), ArgAction::SetTrue) {
         return flag

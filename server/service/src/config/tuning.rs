@@ -1,4 +1,4 @@
-//! The public form of the settings for which [`Config`], an exhaustive struct, has no field.
+//! The settings that were added after [`Config`] was released. A new field in that public struct would break its users.
 //!
 //! Both types become one [`NodeSettings`] here. No part of a running node reads a [`Tuning`].
 

@@ -1,4 +1,8 @@
 //! Turns the nodes' reports into a list of problems, each with its cause and the commands that fix it.
+//!
+//! A problem's severity is a [`Health`] value, so `Quota` or `NoLeader` can also rate a problem of another kind. A node's `silence`
+//! is the reason why it does not respond to the console, and is empty if it does. The directory is the group that lists all nodes
+//! and groups.
 
 mod clock;
 mod conflict;
@@ -46,6 +50,7 @@ fn problem(
     }
 }
 
+/// Attributes a problem to a node.
 fn about(node_id: u32, problem: Problem) -> Problem {
     Problem { node_id, ..problem }
 }
@@ -65,6 +70,7 @@ fn last_resort(text: impl Into<String>, command: String) -> Remedy {
     }
 }
 
+/// Whether a node neither responds to the console nor has a connection to any peer.
 pub(super) fn is_down(node: &Node) -> bool {
     !node.silence.is_empty() && !node.is_connected
 }
@@ -101,6 +107,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> Stri
         .join(separator)
 }
 
+/// Returns the remedy that starts a node again.
 fn start(id: u32, nodes: &[Node]) -> Remedy {
     let node = nodes.iter().find(|node| node.node_id == id);
     let host = node.map_or("its machine", |node| host_of(&node.raft_address));
@@ -159,7 +166,7 @@ fn label(id: u32, name: &str) -> String {
 
 /// Warns that this node may be on the minority side of a partition, which looks the same as peers that are down.
 ///
-/// A node that reaches the directory's leader is not on that side.
+/// No warning is given if this node reaches the directory's leader.
 fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     if directory.is_some_and(|directory| directory.survey.leader != 0) {
         return None;
@@ -183,6 +190,7 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
 
 /// Returns the cluster's problems, the worst first.
 /// A node that is down is reported once, and not for each group that it degrades.
+/// `full` has the names of the groups at their quota, and `alarmed` the groups with an etcd alarm.
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
@@ -278,6 +286,7 @@ pub(super) fn of_cluster(
         .collect()
 }
 
+/// Returns the problem of a node that does not respond to the console.
 fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Problem {
     let Node {
         node_id: id,
@@ -327,6 +336,7 @@ fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Pro
     )
 }
 
+/// Returns the most severe problem of a node itself, if it has one.
 fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));

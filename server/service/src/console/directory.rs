@@ -30,6 +30,7 @@ impl Directory {
         })
     }
 
+    /// Returns what the directory's leader has observed about a node.
     pub fn state(&self, node: u32) -> Option<&NodeState> {
         let mut states = self.survey.nodes.iter();
         states.find(|state| {
@@ -57,7 +58,7 @@ impl Directory {
     ///
     /// - A group that is gone is left out.
     /// - A group whose voters are all down has no leader, although no node reports it.
-    /// - A group whose voters are all up is healthy while a move fills its new replica.
+    /// - A group whose voters are all up counts as healthy while a new replica, which the planner has added, catches up.
     /// - The survey, not the reports, tells whether the directory has a leader.
     pub fn correct(&self, reported: Vec<(u32, Health)>, nodes: &[Node]) -> Vec<(u32, Health)> {
         let mut groups: BTreeMap<_, _> = reported.into_iter().collect();

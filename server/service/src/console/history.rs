@@ -9,9 +9,10 @@ use crate::groups::NodeParts;
 use crate::telemetry::process::cpu_time;
 
 const PERIOD: Duration = Duration::from_secs(2);
+/// The number of samples that are kept.
 pub(super) const SAMPLES: usize = 150;
 
-/// The series, and the cores that the process used in the last period.
+/// The sampled values, the newest first, and the number of CPU cores that the process used in the last period.
 #[derive(Default)]
 pub(super) struct History(pub Mutex<(Series, f64)>);
 
@@ -19,6 +20,7 @@ impl History {
     /// Takes a sample in each period, until the future is dropped.
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
     pub async fn keep(&self, node: &NodeParts) {
+        // The tuple has the time, the CPU time, and the counts of committed entries, log syncs and durable entries.
         let read = || {
             (
                 Instant::now(),

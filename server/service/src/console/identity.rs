@@ -2,6 +2,9 @@
 //!
 //! A group has no identifier beyond its id, so a second group that was created under that id is recognised by its membership.
 //! Each rule compares replicas only as far as they have applied the log. A lagging replica is therefore no conflict.
+//!
+//! An incarnation is the random id of a node's data directory. A roster is a set of members with their incarnations, together with
+//! the reporting node's replicas that have this membership.
 
 use std::collections::BTreeMap;
 
@@ -98,12 +101,13 @@ impl Replica<'_> {
         2 * all.iter().filter(agree).count() > members.len()
     }
 
-    /// Whether both lead, and the other one does so with a majority although it is no member here.
+    /// Whether both replicas are leaders, and the other one has a majority although this replica's membership does not list it.
     fn has_competing_leader(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
         both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
     }
 
+    /// Whether the two replicas cannot belong to the same group.
     fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
         let both_have_applied = self.has_applied(other) && other.has_applied(self);
         let rejects =

@@ -17,6 +17,7 @@ use super::directory::Directory;
 use super::history::SAMPLES;
 use super::identity::Conflict;
 
+/// The maximum numbers of busy groups, of events and of slow requests in an overview.
 pub(super) const MAX_BUSIEST: usize = 8;
 pub(super) const MAX_EVENTS: usize = 60;
 pub(super) const MAX_SLOW: usize = 20;
@@ -137,7 +138,7 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
 }
 
 /// Returns each group's health. A group has a leader if any replica knows one.
-/// A replica that knows none then counts as cut off, and degrades the group.
+/// If another replica knows none, it counts as cut off, and the group as degraded.
 fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
     let mut replicas = Vec::new();
     for node in nodes {
@@ -169,6 +170,7 @@ fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)>
     merged.collect()
 }
 
+/// Merges the nodes' activity. Rates are added, and each latency is the highest of any node.
 fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
     let (mut all, mut loads) = (Activity::default(), BTreeMap::<u32, GroupLoad>::new());
     for node in nodes {
@@ -211,6 +213,7 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
     all
 }
 
+/// Merges the samples in `own` into `sum`, one by one.
 fn combine(sum: &mut Vec<f32>, own: &[f32], both: fn(f32, f32) -> f32) {
     sum.resize(sum.len().max(own.len()).min(SAMPLES), 0.0);
     for (sum, own) in sum.iter_mut().zip(own) {

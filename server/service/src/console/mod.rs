@@ -5,6 +5,9 @@
 //!                        Console ─▶ this node's report, and by the Raft port those of its peers ─▶ merge ─▶ diagnosis
 //! ```
 //! Reports are gathered only on demand. Any number of viewers causes at most one round of reports a second.
+//!
+//! The directory is the group that holds a record of each node and each group. A node with a record is enrolled, and the record's
+//! "wish" is the state that the operator has requested for it. In a report, `silence` is the reason why a node does not respond.
 
 mod diagnosis;
 mod directory;
@@ -63,12 +66,14 @@ const MAX_NODES: usize = 256;
 pub(crate) struct Console {
     reporter: Arc<Reporter>,
     cached: Mutex<CachedOverview>,
-    /// Limits concurrent requests for single groups, because a peer serves only a few inquiries at a time.
+    /// Limits concurrent requests for single groups, because a peer serves only a few inquiries (requests on its Raft port) at a
+    /// time.
     group_permits: Semaphore,
 }
 
 #[derive(Default)]
 struct CachedOverview {
+    /// The time of the last round of reports.
     at: Option<Instant>,
     /// The last report of each node, including nodes that have stopped responding.
     reports: BTreeMap<u32, Report>,
@@ -292,6 +297,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         usages.into_iter().flatten().collect()
     }
 
+    /// Returns the cached view, after a new round of reports if the cache has expired.
     async fn current_view(&self) -> Arc<View> {
         let mut cached = self.cached.lock().await;
         if cached.at.is_none_or(|at| at.elapsed() >= CACHE_TIME) {

@@ -1,4 +1,6 @@
 //! Builds this node's reports for a console, which may run on this node or on a peer.
+//!
+//! The directory is the group that holds a record of each node and each group. A node with a record is enrolled.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,6 +42,7 @@ const CACHE_TIME: Duration = Duration::from_millis(500);
 const LOG_CACHE_TIME: Duration = Duration::from_secs(10);
 const DAY_SECONDS: i64 = 24 * 60 * 60;
 
+/// Builds and caches this node's reports.
 pub(crate) struct Reporter {
     pub operations: Arc<Operations>,
     pub(super) history: History,
@@ -48,6 +51,7 @@ pub(crate) struct Reporter {
     log: Cached<Arc<LogSpace>>,
 }
 
+/// A value and the time at which it was computed.
 #[derive(Default)]
 struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
@@ -75,6 +79,7 @@ impl Reporter {
         &self.operations.node
     }
 
+    /// Serves a console's request for a report on the subject `about`. A failure is returned in the report's field `error`.
     pub async fn respond(&self, from: NodeId, about: Option<About>) -> Report {
         self.try_respond(from, about)
             .await
@@ -101,6 +106,7 @@ impl Reporter {
         Ok(report)
     }
 
+    /// Builds the report on the node and on the health of all its groups.
     async fn overview(&self) -> Report {
         let NodeParts {
             about,
@@ -109,6 +115,7 @@ impl Reporter {
             gate,
             ..
         } = self.node();
+        // The verdicts are the current conclusions of the node's health checks.
         let verdicts = self.node().judge();
         let summaries = host.survey(&events.connected()).await;
         let mut groups: Vec<_> = summaries
@@ -210,6 +217,7 @@ impl Reporter {
         })
     }
 
+    /// Returns the groups in which this node is a witness, a voter that stores no data.
     fn witnessed(&self, summaries: &[GroupSummary]) -> Vec<u32> {
         let NodeParts { about, events, .. } = self.node();
         let witnessed = summaries.iter().filter_map(|summary| {
@@ -373,6 +381,7 @@ impl Reporter {
         Ok(Some(replica))
     }
 
+    /// Runs a maintenance action for the console on node `from`, and returns its outcome as text.
     async fn upkeep(&self, from: NodeId, action: Option<Action>) -> Result<String, Status> {
         let action =
             action.ok_or_else(|| Status::invalid_argument("say what the node is to do"))?;

@@ -16,7 +16,7 @@ use crate::config::is_at_quota;
 use crate::groups::Backend;
 use crate::operations::Operations;
 
-/// The time for which a table is cached, per row. Its cost per second therefore does not grow with the cluster.
+/// A table is cached for this time multiplied by its number of rows. The cost per second thus does not grow with the cluster.
 const CACHE_TIME_PER_ROW: Duration = Duration::from_millis(1);
 
 /// Returns the usage of this node's replicas.
@@ -40,6 +40,7 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
             rate,
             rate_limit: backend.group_rate(group),
             is_throttled,
+            /// The age in seconds of the oldest write that is not backed up yet.
             backup_lag: shipper
                 .as_ref()
                 .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
@@ -50,6 +51,7 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     }
 }
 
+/// The merged figures of one group.
 #[derive(Default)]
 struct Row {
     name: String,
@@ -88,7 +90,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Merges the nodes' usage. A group's record takes precedence over the reports for its name and its nodes.
+    /// Merges the nodes' usage. A group's name and nodes come from its record in the directory (the group that lists all groups),
+    /// if it has one.
     pub fn merge(
         reports: &BTreeMap<u32, Report>,
         usages: Vec<Usage>,

@@ -37,7 +37,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Waits until the local state machine has applied all entries that were committed before the call (thesis §6.4).
     ///
-    /// Returns the index that a view of the state must have applied to serve the read.
+    /// Such a wait is called a read barrier. Returns the index that a view of the state must have applied to serve the read.
     fn read_barrier(
         &self,
         group: GroupId,
@@ -53,14 +53,13 @@ pub trait Backend: Send + Sync + 'static {
         self.check_local(group).map(drop)
     }
 
-    /// Whether the replica has applied a commit index that a leader has confirmed since the replica started
-    /// or its state was replaced.
+    /// Whether the replica has caught up: it has applied a read index since it started, or since its state was replaced.
     #[doc(hidden)]
     fn is_current(&self, group: GroupId) -> bool {
         self.check_local(group).is_ok()
     }
 
-    /// Waits until [`Self::is_current`] holds, if the replica has a state.
+    /// Waits until [`Self::is_current`] holds, and returns at once if the replica has no state.
     #[doc(hidden)]
     fn catch_up(&self, group: GroupId) -> impl Future<Output = Result<(), BackendError>> + Send {
         let _ = group;
@@ -120,7 +119,7 @@ pub trait Backend: Send + Sync + 'static {
         self.header_info().cluster_id
     }
 
-    /// Returns the newest command format that may be proposed to a group.
+    /// Returns the newest version of the commands' encoding that may be proposed to a group.
     fn command_format(&self, group: GroupId) -> u32 {
         let _ = group;
         multiraft_kv::command::FORMAT
@@ -135,7 +134,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether the disk lacks free space ("room") for new data. Deletions may still be accepted, because they free space.
     fn lacks_room(&self) -> bool;
 
-    /// Whether every quorum of the group needs a voter whose disk lacks free space for new data.
+    /// Whether the group cannot form a quorum without a voter whose disk is too full for new data.
     #[doc(hidden)]
     fn quorum_lacks_room(&self, _group: GroupId) -> bool {
         false
@@ -163,7 +162,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether the group has a leader, as known on this node.
     fn has_leader(&self, group: GroupId) -> bool;
 
-    /// Returns the node's copy of the cluster directory's records.
+    /// Returns the node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
     fn records(&self) -> &Arc<LocalRecords> {
         static NONE: LazyLock<Arc<LocalRecords>> = LazyLock::new(Arc::default);
         &NONE

@@ -31,7 +31,8 @@ impl<B: Backend> Binding<B> {
         Ok((Self { gate, group }, from))
     }
 
-    /// Fails with UNAVAILABLE if the client's name or id no longer leads to the group. etcd's clients open a new stream then.
+    /// Fails with UNAVAILABLE if the name or id that the client has sent no longer selects the group. etcd's clients open a new
+    /// stream then.
     ///
     /// A group that has only moved to other nodes passes: its revisions and leases stay valid.
     pub fn check(&self) -> Result<(), Status> {
@@ -41,6 +42,7 @@ impl<B: Backend> Binding<B> {
                 format!("group {group} was deleted")
             } else if let Some(name) = self.gate.chosen().filter(|name| !self.has_name(name)) {
                 format!("group {group} was renamed or deleted, and is no longer called {name}")
+            // A fence is a log entry after which the group refuses its former name, or all clients.
             } else if self.gate.has_fence(group) {
                 return self.gate.check_fence(group);
             } else {
@@ -49,6 +51,7 @@ impl<B: Backend> Binding<B> {
         Err(BackendError::Unavailable(cause).into())
     }
 
+    /// Whether `name` still selects the bound group.
     fn has_name(&self, name: &str) -> bool {
         match self.gate.find(GroupRef::Name(name.to_owned())) {
             Ok(found) => found == self.group,

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use prost::Message;
 
+/// Reads the file's message. Fails if the checksum does not match.
 pub(crate) fn read<M: Message + Default>(path: &Path) -> io::Result<M> {
     let bytes = std::fs::read(path)?;
     let (message, _) = (bytes.split_last_chunk())

@@ -24,7 +24,7 @@ pub fn condition(host: &Host<KvMachine>, log: &LogDb) -> NodeCondition {
     observe_disk(host, || log.has_room()).condition().into()
 }
 
-/// Sets the status in the gRPC health service, for the whole server and for each service that clients query.
+/// Publishes ("tells") the status in the gRPC health service, for the whole server and for each service that clients query.
 pub async fn tell(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KV, NODE] {
         health.set_service_status(service, status).await;
@@ -41,6 +41,8 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         if std::mem::replace(&mut last, condition) != condition {
             driver.report(&Change::Condition(condition)).await;
         }
+        // A shift is a decision to give up this node's leaderships, or to accept them again. The empty set means that no peer is
+        // known to be a preferred successor, because this task checks no peers.
         for shift in leadership.step(now(), condition, &BTreeSet::new(), || true) {
             driver.shift(shift).await;
         }

@@ -57,7 +57,8 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
 }
 
 /// Returns the initial membership of a new group.
-/// The membership records the group's first command format, which gives the group a cluster id of its own.
+/// It records the command format in use at the group's creation ("founding"). A group with that record reports its own cluster id
+/// to clients.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
     membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
     membership

@@ -43,13 +43,14 @@ const MAX_LEADERS: usize = 16;
 /// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
-    /// The incarnation of the node's data directory. A hub without one withholds no event.
+    /// The incarnation (random id) of the node's data directory. If it is `None`, no event of a new replica is withheld
+    /// ([`admission`]).
     incarnation: Option<u64>,
     node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
     connecting: Notify,
-    /// Signals that one of [`NodeState::replays`] may have a leader.
+    /// Signals that a replica in [`NodeState::replays`] may have learnt of a leader.
     replaying: Notify,
 }
 
@@ -63,18 +64,20 @@ struct NodeState {
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
     /// See [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
-    /// The replicas that have loaded a state, and have not caught up with their leader since.
+    /// The replicas that have loaded a state, and have not caught up with their leader since. That phase is called a replay.
     replays: BTreeMap<GroupId, replays::Replay>,
     /// The replicas that have lost their leader.
     leaderless: BTreeSet<GroupId>,
-    /// The number of the newest replay.
+    /// The id of the newest replay.
     last_replay: u64,
+    /// The new replicas that their group has not accepted as members yet. See [`admission`].
     unadmitted: BTreeMap<GroupId, Admission>,
     /// The replicas that have stopped serving but keep their data, with the reason.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
 }
 
 impl NodeState {
+    /// Drops the pending catch-up and admission of a replica that has stopped.
     fn end_service(&mut self, group: GroupId) {
         self.replays.remove(&group);
         self.unadmitted.remove(&group);
@@ -95,10 +98,13 @@ impl NodeState {
     }
 }
 
+/// The last published state of one local replica.
 #[derive(Default)]
 struct GroupState {
+    /// The `MemberReady` event, if the replica is ready, and one `MembershipChanged` event for each member.
     members: Vec<Event>,
     membership: Arc<Membership>,
+    /// The newest term, its leader, and the event that has reported them.
     leader: Option<(Term, Option<NodeId>, Event)>,
     /// The recent leaders, the newest first.
     leaders: Vec<Leadership>,

@@ -44,7 +44,7 @@ use crate::error::BackendError;
 use crate::telemetry::counts::GroupCounts;
 use crate::telemetry::traces::Kind;
 
-/// The size up to which a request may slightly exceed its group's quota.
+/// A request up to this size is still accepted while its group is slightly over its quota.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
 
 /// The entry point from request handlers to groups. All services share one.
@@ -53,11 +53,13 @@ pub struct Gate<B> {
     backend: Arc<B>,
     /// The name by which a call has chosen its group. It is set only in the clone of the gate that serves that call.
     chosen: Option<Arc<str>>,
+    /// The node's rate limits, concurrency limits and memory budgets.
     pub(crate) admission: Arc<Admission>,
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
     pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
+    /// Wakes waiting streams while their group is out of service.
     outages: Arc<OutageMonitor>,
-    /// Set when an etcd member has caught up with its group for the first time since its start.
+    /// Set when a node that acts as an etcd member has caught up with its group for the first time since its start.
     opened: Arc<tokio::sync::OnceCell<()>>,
 }
 
@@ -126,7 +128,7 @@ impl<B: Backend> Gate<B> {
         &self.admission.tenants
     }
 
-    /// Returns the admission state of one group.
+    /// Returns the admission state of one group, which is called a tenant there.
     pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
         let tenant = self.admission.tenants.of(group, || self.is_here(group));
         tenant.bucket.set_quota(self.backend.group_rate(group));
@@ -142,6 +144,7 @@ impl<B: Backend> Gate<B> {
         bytes: usize,
     ) -> Result<Permit<'_>, BackendError> {
         let tenant = self.tenant(group);
+        // A lane is a queue for one kind of request. Unknown senders share the lane `Strangers`.
         let lane = match kind {
             _ if self.is_unknown_sender(&tenant, group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,
@@ -165,7 +168,8 @@ impl<B: Backend> Gate<B> {
         tenant.bucket.pay(lane, cost).await;
     }
 
-    /// Whether a sender is no known user of a rate-limited group. Such a sender must not use up the rate of the group's users.
+    /// Whether the group has a rate limit, and the sender is not one of its users. Such a sender must not use up the rate of the
+    /// group's users.
     fn is_unknown_sender(&self, tenant: &Tenant, group: GroupId, from: &Credentials) -> bool {
         tenant.bucket.is_limited() && !self.backend.machine().seems_known(group, from)
     }
@@ -195,6 +199,7 @@ impl<B: Backend> Gate<B> {
         Ok((call.group, call.credentials.clone()))
     }
 
+    /// Fails if the local replica is stopped for good ("sealed"), or if the client requires a leader and the group has none.
     fn check_served(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
         if self
             .node()
@@ -240,6 +245,7 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
+        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range.
         let expensive = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
@@ -257,6 +263,7 @@ impl<B: Backend> Gate<B> {
         if expensive.is_some() {
             self.check_space(group, &request)?; // earlier requests may have filled the group
         }
+        // All versions know command format 1. A later format needs the support of every member.
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
@@ -309,7 +316,7 @@ impl<B: Backend> Gate<B> {
         self.retry_if_unknown_token(group, ask).await
     }
 
-    /// Runs a lookup about the sender of a write that is already charged.
+    /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
     /// Such lookups have their own threads, because a lease renewal that waited behind an export would come too late.
     async fn identify<T: Send + 'static>(
         &self,
@@ -416,6 +423,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
+        // The group has authentication disabled.
         if self.backend.machine().is_open(group) {
             return Ok(());
         }
@@ -446,7 +454,8 @@ impl<B: Backend> Gate<B> {
 
     /// Whether a request that adds data is accepted.
     ///
-    /// A small request may slightly exceed the quota. A client such as a Kubernetes API server writes a key before it compacts,
+    /// A small request may exceed the quota by up to a sixteenth. A client such as a Kubernetes API server writes a key before it
+    /// compacts,
     /// so a full group would otherwise stay full until an operator compacts it.
     fn has_space_for(&self, group: GroupId, request: &command::Request) -> bool {
         if !self.is_full(group) {
@@ -526,6 +535,8 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
+        // This future holds the only lasting reference to `next_reservation`, so the reading thread can see when the client has
+        // left.
         let (client, responses) = (Arc::new(Mutex::new(None)), self.answers());
         let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
         loop {
@@ -585,7 +596,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Adds the ids of the cluster and of this node to a response header.
+    /// Adds the ids of the cluster and of this node to a response header. Despite the name, no signature is involved.
     pub fn sign(&self, header: &mut Option<ResponseHeader>) {
         let info = self.backend.header_info();
         let header = header.get_or_insert_default();
@@ -708,7 +719,7 @@ fn is_refused_if_corrupt(request: &command::Request) -> bool {
 
 /// Returns the error for an outcome that does not match its request.
 ///
-/// The entry's outcome is lost if a snapshot has brought its effect, and it is omitted if it is too large.
+/// The outcome is unknown if this node has installed a snapshot instead of applying the entry. It is omitted if it is too large.
 /// Any other mismatch is a bug in the backend.
 fn mismatched(group: GroupId, response: &Response) -> Status {
     match response {

@@ -53,6 +53,7 @@ const FIRST_ENTRY: Index = Index(1);
 pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
+    /// This node's identity and addresses.
     about: NodeInfo,
     routes: Routes,
     access: Option<SharedAccess>,
@@ -60,10 +61,14 @@ pub struct HostBackend {
     request_timeout: Duration,
     transport: Option<Arc<TcpTransport>>,
     address_book: AddressBook,
+    /// The queued requests to leaders for the remaining time of leases.
     lease_batches: Arc<Batches>,
     ports: Ports,
+    /// This node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
     records: Arc<LocalRecords>,
+    /// The health state machine. Its conclusions are called verdicts.
     monitor: Monitor,
+    /// The record of slow and failed calls, for the health checks.
     pub(crate) attempts: Attempts,
     pub(super) log_space: Probe<Arc<LogSpace>>,
     pub(super) disk_space: Probe<Option<(u64, u64)>>,
@@ -147,6 +152,7 @@ impl HostBackend {
         self.quotas.read().bytes.of(group, || name)
     }
 
+    /// Whether a group without a local replica exists on other nodes. The directory's record decides, if there is one.
     fn is_elsewhere(&self, group: GroupId) -> bool {
         let recorded = self
             .catalog()
@@ -173,6 +179,7 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
+        // A node that is short of disk space rejects ("declines") the entries of some groups.
         if self.host.machine().lacks_room_for(group) || self.verdicts().declined.contains(&group) {
             return Err(BackendError::DiskFull);
         }
@@ -198,6 +205,7 @@ impl Backend for HostBackend {
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
+        // A sealed replica belongs to a deleted group, or was left out by a quorum recovery.
         if self.records.is_sealed(group, self.about.node) {
             return Err(self.locate_error(BackendError::UnknownGroup(group)));
         }
@@ -287,7 +295,7 @@ impl Backend for HostBackend {
         }
     }
 
-    /// A group that an earlier version has created uses the cluster's id.
+    /// A group that was created ("founded") with a command format below 2 uses the cluster's id.
     /// A newer group derives its own id, which therefore never changes and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.about.cluster_id;

@@ -18,7 +18,7 @@ use super::backend::Backend;
 use super::records::now;
 use crate::error::BackendError;
 
-/// The time between two checks of the groups that have waiting clients.
+/// The time between two checks ("looks") of the groups that have waiting clients.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often in a [`LOOK_PERIOD`] the task checks whether the whole node has become unhealthy.
@@ -45,6 +45,7 @@ struct Watched {
     is_running: bool,
 }
 
+/// The signal that wakes the waiting streams of one group.
 #[derive(Debug, Default)]
 struct Alarm {
     signal: Weak<Notify>,
@@ -55,7 +56,7 @@ struct Alarm {
 }
 
 impl Alarm {
-    /// Records the group's name. A change makes the alarm due.
+    /// Records the group's name. After a change, the next check wakes the streams.
     fn record_name(&mut self, name: Option<String>) {
         self.is_due |= self.name != name;
         self.name = name;
@@ -92,6 +93,7 @@ impl OutageMonitor {
                 let Some(signal) = alarm.signal.upgrade() else {
                     return false;
                 };
+                // `check_news` fails while the replica does not receive the group's new writes.
                 let is_out = backend.check_news(group).is_err() || !backend.has_leader(group);
                 alarm.record_name(backend.machine().name(group));
                 if std::mem::replace(&mut alarm.is_due, is_out) || is_out {
@@ -122,6 +124,7 @@ impl Outage {
             }
             Err(error) if error == eviction() => return Err(error),
             Err(error) if self.0.on_outage(now()) => return Err(error),
+            // The outage is still short, so the stream keeps waiting.
             Err(_) => {}
         }
         Ok(())

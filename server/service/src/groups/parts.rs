@@ -21,7 +21,7 @@ pub struct NodeInfo {
     pub node: NodeId,
     /// The cluster's id.
     pub cluster_id: u64,
-    /// The random id of the data directory, drawn when that was created.
+    /// The random id that the data directory got when it was created.
     pub incarnation: u64,
     /// The address at which clients reach the gRPC services.
     pub api_address: String,
@@ -36,7 +36,7 @@ pub struct NodeInfo {
 /// The parts of a running node that its services use.
 #[derive(Clone)]
 pub struct NodeParts {
-    /// The node's identity and addresses.
+    /// Information about the node: its identity and its addresses.
     pub about: NodeInfo,
     /// The engine that runs the node's groups.
     pub host: Arc<Host<KvMachine>>,
@@ -59,6 +59,7 @@ impl NodeParts {
         self.gate
             .backend()
             .log_space
+            // The field is a `Probe`, which runs the query on another thread and caches its result.
             .ask(move || Arc::new(log.space()))
             .await
     }
@@ -74,7 +75,7 @@ impl NodeParts {
         self.gate.backend().disk_space.ask(query).await
     }
 
-    /// Returns the flags whose certificate, key or revocation file is unusable.
+    /// Returns the command-line flags that name an unusable certificate, key or revocation file.
     /// The node serves with the earlier contents of those files.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
         let of_api = self
@@ -86,6 +87,7 @@ impl NodeParts {
 
     /// Returns when the certificates for clients and for peers expire, in seconds since 1970.
     pub fn expiries(&self) -> [Option<i64>; 2] {
+        // `Certificates::shown` returns the certificate that the API presents to clients.
         let shown = [
             self.certificates.as_ref().map(Certificates::shown),
             self.transport.certificate(),

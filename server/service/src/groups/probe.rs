@@ -16,6 +16,7 @@ pub(crate) struct Probe<T>(Mutex<State<T>>);
 #[derive(Default)]
 struct State<T> {
     last: T,
+    /// The query that has not finished yet, and the time until which callers wait for it.
     open: Option<(JoinHandle<T>, Instant)>,
 }
 

@@ -1,6 +1,7 @@
 //! This node's copy of the directory's records, in memory and in a file.
 //!
-//! The directory is the group that holds a record of each node and each group. A node that it has accepted is enrolled.
+//! The directory is the group that holds a record of each node and each group. A node with a record there is called enrolled. A
+//! tenant is the user of one group, and keeps its id when a restore replaces that group.
 //!
 //! Routes, policies and credentials are read from here, so no request of a tenant waits for the directory.
 
@@ -31,7 +32,7 @@ use crate::error::BackendError;
 pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long a conflict lasts after a peer has shown records of another history.
+/// How long a conflict lasts after a peer has sent records that contradict the local ones, as after a rollback of disks.
 /// A node without a leader asks its peers far more often.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
@@ -45,6 +46,7 @@ pub(crate) fn now() -> Duration {
 #[derive(Debug, Default)]
 pub struct LocalRecords {
     catalog: RwLock<Catalog>,
+    /// The last contact with the directory's leader.
     contact: Mutex<Option<Contact>>,
     /// When a peer last showed records of another history.
     contradicted: Mutex<Option<Instant>>,
@@ -162,9 +164,10 @@ impl LocalRecords {
     /// Configures the transport of an enrolled node: it refuses peers that are not enrolled, and learns the
     /// addresses of the others.
     pub(crate) fn admit_peers(&self, transport: &multiraft_transport::TcpTransport) {
-        let catalog = self.read(); // held, so that an older roster cannot overwrite a newer one
+        let catalog = self.read(); // held, so that an older list of nodes cannot overwrite a newer one
         if let Some(roster) = catalog.roster() {
             transport.set_roster(roster);
+            // A node's "wish" is the state that the operator has requested for it.
             let nodes = catalog.nodes().filter(|node| node.wish() != Wish::Retired);
             let addresses =
                 nodes.filter_map(|node| NodeId::new(node.node_id).zip(address(&node.raft_address)));
@@ -209,7 +212,7 @@ impl LocalRecords {
         }
     }
 
-    /// Returns the live group that serves the tenant of a deleted group.
+    /// Returns the group that has replaced a deleted group, and now serves its tenant.
     pub(crate) fn successor(&self, group: GroupId) -> Option<GroupId> {
         let catalog = self.read();
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
@@ -229,14 +232,14 @@ impl LocalRecords {
         policy.unwrap_or_default()
     }
 
-    /// Whether a replica on `node` belongs to a deleted group, or was left out by a recovery.
+    /// Whether the replica on `node` must never serve again: its group is deleted, or a quorum recovery has left it out.
     pub(crate) fn is_sealed(&self, group: GroupId, node: NodeId) -> bool {
         names::is_stopped(&self.read(), group, node)
             || self.shards.get().is_some_and(|it| it.is_outcast(group))
     }
 
     /// Returns the groups' ports that `node` serves, by the rules of [`names::named`].
-    /// `local` has the ports that its replicas have logged.
+    /// `local` has the ports that are stored in the node's replicas. A group's record takes precedence over them.
     pub(crate) fn ports(
         &self,
         node: NodeId,

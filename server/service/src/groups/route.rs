@@ -27,8 +27,8 @@ pub struct Routes {
     pub default: GroupId,
     /// The domains whose host names select groups, in lowercase.
     ///
-    /// A host name outside them can be that of a node, so `orders.example.com` then selects the default group.
-    /// Within them, a name that no group has is refused, because a wrong guess would write into another group.
+    /// A host name outside these domains may be a node's own name, so it selects the default group.
+    /// Within them, an unknown name is refused, because a fallback would write into the wrong group.
     pub domains: Vec<String>,
     /// The host name of this node, as clients know it.
     pub own: String,
@@ -59,7 +59,7 @@ impl Routes {
 
     /// Refuses a host name that looks like a group's, but is outside the group domains.
     ///
-    /// Either guess can be wrong. `g7.example.com` may be a machine, whose clients want the default group.
+    /// Such a name is ambiguous. `g7.example.com` may be a machine, whose clients want the default group.
     /// It may also be group 7 on a node that lacks the flag for that domain.
     fn check_outside_domains(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();

@@ -55,6 +55,7 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
                     return Err(refused(&status));
                 }
                 Ok(Err(_)) => sleep(RETRY_PAUSE).await,
+                // No node has id 0, so the timeout becomes the error below.
                 Err(_) => break 0,
             }
         };
@@ -66,7 +67,7 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
     }
 }
 
-/// Opens the local copy of the records. Fails if they have enrolled this node with another log.
+/// Opens the local copy of the records. Fails if they bind this node's id to another data directory.
 pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalRecords>, NodeError> {
     let path = config.data_dir.join(FILE);
     let records = LocalRecords::open(&config.data_dir).map_err(|error| {
@@ -98,6 +99,7 @@ pub(super) async fn enrol_and_sync(
 ) -> Result<(), NodeError> {
     if settings.waits_for_cluster {
         let files = SeatFiles(&settings.config.data_dir);
+        // The seat has accepted an operator's order to create ("found") the cluster.
         if let Some(request) = files.accepted()? {
             agent
                 .found_alone(&request)
@@ -109,6 +111,7 @@ pub(super) async fn enrol_and_sync(
     let began = Instant::now();
     while agent.is_joining() && !has_groups {
         match timeout(START_TIMEOUT, agent.try_to_join()).await {
+            // `Aborted` means that the id seems to be in use. Peers may still count this node's previous process as connected.
             Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_TIMEOUT => {
                 sleep(RETRY_PAUSE).await;
             }

@@ -37,6 +37,7 @@ const SAFE_VOTERS: usize = 3;
 pub(super) const NO_RESPONSE: &str =
     "the seat has not responded to the order: is its process running?";
 
+/// The contents of the file [`WAITING`].
 #[derive(Message)]
 struct Notice {
     /// Why an order was not accepted.
@@ -50,13 +51,15 @@ struct Notice {
 /// Orders the seat in a data directory to create the cluster.
 /// Returns when that seat is enrolled, possibly by an existing cluster.
 ///
-/// A new directory gets the rest of the timeout to add voters. `on_wait` is called with each new reason for waiting.
+/// A new cluster's directory (the group that lists all nodes and groups) gets the rest of the timeout to add voters. `on_wait` is
+/// called with each new reason for waiting.
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
     timeout: Duration,
     mut on_wait: impl FnMut(&str),
 ) -> Result<AdoptResponse, NodeError> {
+    // This dry run with placeholder ids only validates the request.
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
     let (files, began) = (SeatFiles(data_dir), Instant::now());
     let (mut is_ordered, mut can_grow, mut last_seen) = (false, false, began);
@@ -80,6 +83,7 @@ pub async fn order(
             let is_small = catalog
                 .directory()
                 .is_some_and(|it| it.nodes.len() < SAFE_VOTERS);
+            // `was_done` means that the cluster existed before this order.
             if found.was_done || !(is_small && can_grow) || began.elapsed() > timeout {
                 return Ok(found);
             }
@@ -105,6 +109,7 @@ pub async fn order(
                     data_dir.display()
                 );
             }
+            // The seat may still be starting.
             None => {}
         }
         sleep(POLL_INTERVAL).await;

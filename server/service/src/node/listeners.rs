@@ -18,6 +18,7 @@ type Purpose = (&'static str, &'static str);
 pub(super) const API: Purpose = ("the API", "--api-port");
 pub(super) const METRICS: Purpose = ("metrics", "--metrics-port");
 
+/// Opens a listener. An etcd member may also name a Unix socket.
 pub(super) async fn listen(
     settings: &NodeSettings,
     host: &str,
@@ -99,6 +100,7 @@ pub(super) async fn open(
     Ok(())
 }
 
+/// Spawns a server for each address of the metrics pages.
 pub(super) async fn serve_metrics(
     settings: &NodeSettings,
     page: &Arc<Metrics>,

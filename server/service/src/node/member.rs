@@ -26,11 +26,11 @@ use crate::groups::local::peers::members_at;
 /// How often a member checks for new connections to log.
 const CONNECTIONS_PERIOD: Duration = Duration::from_millis(500);
 
-/// How a node gets the group if its data directory has none.
+/// How a node enters the group if its data directory has none.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Entry {
-    /// The node bootstraps a new group with these initial members.
+    /// The node bootstraps ("founds") a new group with these initial members.
     Found(Membership),
     /// The node joins a running group with these members, which include this node.
     Join(Membership),
@@ -122,6 +122,7 @@ impl Node {
         Ok(())
     }
 
+    /// Whether `MemberAdd` has added this member as a voter. The node id encodes that ("invitation").
     fn is_invited_to_vote(&self) -> bool {
         Invitation::of(self.parts.about.node.get()) == Some(Invitation::Voter)
     }
@@ -146,6 +147,7 @@ impl Node {
     pub async fn serving(&self) {
         let gate = &self.parts.gate;
         gate.opened().await;
+        // A restored database has a blank key for signing tokens, which must be replaced by a random one.
         let replaced = async {
             gate.replace_blank_key(gate.barrier(EtcdMember::GROUP, true).await?)
                 .await

@@ -28,6 +28,7 @@ impl EncodeMetric for Syncs {
     }
 }
 
+/// Returns a registry with all these metrics, under the prefix `multiraft`.
 pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn Disk) -> Registry {
     let mut registry = Registry::default();
     let own = registry.sub_registry_with_prefix("multiraft");

@@ -1,4 +1,5 @@
-//! Opens the log, the store and the snapshot files. Parts on the same volume share one account of its free space.
+//! Opens the log, the store and the snapshot files. Parts on the same volume (file system) share one account, which tracks its free
+//! space.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -36,6 +37,7 @@ pub(super) async fn open(
     .await?
 }
 
+/// Opens the directory of snapshot files. `incarnation` is the random id of the data directory.
 pub(super) async fn open_snapshots(
     config: &Config,
     incarnation: u64,

@@ -5,8 +5,9 @@
 //! ```text
 //! REQUEST ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
 //! ```
-//! That exchange is not authenticated.
-//! It only guards against mistakes: a cluster is created only on an operator's order, which is a file in the data directory.
+//! A candidate is a seat that has an operator's order to create ("found") the cluster. The exchange is not authenticated.
+//! It only keeps two seats from both creating one: a cluster is created only on an operator's order, which is a file in the data
+//! directory.
 //!
 //! The seat also asks the addresses of `--join-any`, and an enrolled node there enrols it. The cluster may exist although all
 //! seats of `--join` are empty, because they may all have lost their disks. A name in `--join-any` that does not resolve is
@@ -83,6 +84,7 @@ pub(super) async fn wait_for_id(
     }
 }
 
+/// Asks the cluster for this seat's node id, until it gets one or is refused permanently.
 async fn ask_for_id(
     own: &multiraft_transport::Config,
     settings: &NodeSettings,
@@ -101,6 +103,7 @@ async fn ask_for_id(
             Err(status) if attempts % ATTEMPTS_PER_WARNING == 0 => {
                 tracing::warn!(error = status.message(), "{ADVICE}");
             }
+            // Only some of the failed attempts are logged.
             Err(_) => {}
         }
         attempts += 1;
@@ -130,6 +133,7 @@ async fn accept_order(
                     return files.accept(&request);
                 }
             }
+            // A candidate with a lower seat number creates the cluster, so this order is dropped.
             Founding::Yield => drop(files.take_order()?),
             Founding::Await(other) => files.explain(
                 settings,
@@ -146,6 +150,7 @@ async fn accept_order(
     }
 }
 
+/// Sends `REQUEST` to an address. Returns `None` unless a waiting seat responds.
 async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
     let asking = async {
         let mut stream = TcpStream::connect((address.host.as_str(), address.port)).await?;

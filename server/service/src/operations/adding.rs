@@ -22,7 +22,8 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 60;
 
 impl Operations {
-    /// Makes the node at this address join a group. Returns when the node is a member. In a large group, it gets its role later.
+    /// Makes the node at this address join a group. Returns when the node is a member. If the group has much data, the node gets
+    /// its role only later.
     ///
     /// The address is that of the node's API, or its Raft address if another local group has the node as a member.
     /// If no node there accepts the command, the address is added as a learner that has yet to start ([`Invitation`]).
@@ -82,6 +83,7 @@ impl Operations {
         met.await.ok()?.ok()
     }
 
+    /// Adds a learner for a node that has not started yet. Its random node id encodes the role that it is to get ([`Invitation`]).
     async fn invite(
         &self,
         group: GroupId,

@@ -59,7 +59,9 @@ fn is_too_slow(taken: Duration, bytes: u64) -> bool {
 /// A group's backup, and the state of the replica that it comes from.
 pub(crate) struct Export {
     pub parts: ReceiverStream<Result<SnapshotResponse, Status>>,
+    /// Whether a quorum has confirmed that the backup has all acknowledged writes.
     pub is_confirmed: bool,
+    /// Whether the replica has the alarm CORRUPT.
     pub is_corrupt: bool,
 }
 
@@ -78,8 +80,9 @@ impl Operations {
     /// Exports a group. A backup that may be stale needs no quorum.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
         let status = self.group(group).await?;
-        // A replica that has stopped but kept its state may hold the last copy of a history, so it can still be exported.
+        // A replica that has stopped but kept its state may hold the last copy of some writes, so it can still be exported.
         let reason = status.failure.as_ref().and_then(Withdrawal::of);
+        // `Uncounted` is the exception: that replica's data directory was wiped or replaced.
         let has_stopped = reason.is_some_and(|it| it != Withdrawal::Uncounted);
         let (index, is_confirmed) = if may_be_stale && has_stopped {
             (status.commit, false)
@@ -211,6 +214,7 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
+        // An import that replaces an existing tenant's group may exceed the quota.
         let may_be_full = self.agent.awaits_import(group);
         if !may_be_full {
             self.agent.check_new(group)?;

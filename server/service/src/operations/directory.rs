@@ -11,7 +11,8 @@ use super::Operations;
 
 impl Operations {
     /// Submits a request to the directory's leader.
-    /// A new port is first test-bound here, because the directory knows only the ports of groups and nodes.
+    /// If it gives a group a new port, this node first checks that it can open that port. The directory does not know which ports
+    /// other programs use.
     pub async fn change_directory(&self, order: Order) -> Result<Changed, Status> {
         self.agent.cluster()?;
         let policy = match &order {
@@ -28,6 +29,7 @@ impl Operations {
         Ok(self.agent.submit(order).await?.changed.unwrap_or_default())
     }
 
+    /// Lists groups from the local copy of the records, after an attempt to bring that copy up to date.
     pub async fn list_groups(
         &self,
         request: ListGroupsRequest,
@@ -35,6 +37,7 @@ impl Operations {
         self.agent.cluster()?;
         let confirmed = self.agent.confirm().await;
         let catalog = self.node.gate.backend().catalog();
+        // A copy that may be stale cannot prove that a group does not exist.
         let find = |group: &String| match (catalog.find(group), &confirmed) {
             (Err(status), Err(doubt)) if status.code() == Code::NotFound => Err(doubt.clone()),
             (found, _) => found.cloned(),

@@ -1,7 +1,7 @@
 //! Bootstraps, joins and removes local replicas, at the request of a controller or an operator.
 //!
 //! A bootstrap has four steps:
-//! 1. The id is checked against the node's copy of the directory, if it has one.
+//! 1. The id is checked against the node's copy of the directory (the group that lists all groups), if it has one.
 //! 2. The host writes the group's description to the log, and starts the replica on its shard.
 //! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
 //! 4. An enrolled node registers a new group in the directory. It discards the replica if other nodes took the id first.
@@ -26,6 +26,7 @@ use crate::groups::convert;
 use crate::groups::events::EventHub;
 
 type Groups = Vec<(GroupId, Membership)>;
+/// The groups for which a call has failed, each with its error.
 pub(crate) type Refusals = Vec<(GroupId, Status)>;
 
 /// The behaviour of a bootstrap after the host has started its groups.
@@ -38,7 +39,7 @@ pub(crate) enum BootstrapMode {
     Bulk,
 }
 
-/// The operations that also work on a bare host.
+/// Starts, joins and removes replicas. It also works with only the engine's host, without a whole node.
 pub(crate) struct Lifecycle {
     pub host: Arc<Host<KvMachine>>,
     pub events: Arc<EventHub>,
@@ -140,9 +141,11 @@ impl Lifecycle {
     pub async fn leave(&self, group: GroupId, timeout: Duration) -> Result<(), Status> {
         let members = (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
-        // A replica in conflict changes no membership, and its node may not reach the directory.
+        // A replica whose log conflicts with those of its peers leaves without a membership change, and its node may not reach the
+        // directory.
         let asks_group = members.is_some() && !self.events.is_in_conflict(group);
         if let Some(agent) = self.agent().filter(|_| asks_group) {
+            // Pinning stops the directory's planner from choosing the group's members.
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;
         }

@@ -26,7 +26,8 @@ impl Operations {
             .await
     }
 
-    /// Takes a snapshot, and compacts the group's log up to it. A witness has no snapshot, and compacts all applied entries.
+    /// Takes a snapshot, and compacts the group's log up to it. A witness (a voter without data) has no snapshot, and compacts all
+    /// applied entries.
     ///
     /// Returns the first index that remains.
     pub async fn compact(&self, group: GroupId) -> Result<Index, Status> {
@@ -43,6 +44,7 @@ impl Operations {
 
     /// Transfers all leaderships of this node, concurrently.
     pub async fn drain(&self) -> DrainResponse {
+        // `moved` counts the transferred leaderships. `kept` has the others, each with the reason.
         let HandedOver { moved, kept } = self.node.host.drain(OPERATION_TIMEOUT).await;
         let kept = kept.into_iter().map(|(group, reason)| KeptLeadership {
             group_id: group.0,

@@ -28,12 +28,14 @@ const MAX_REFUSALS: usize = 5;
 /// The behaviour of a call while the leader refuses its change.
 #[derive(Clone, Copy)]
 pub(crate) enum OnRefusal {
+    /// The call retries until its timeout.
     Wait,
     /// The call fails with `FAILED_PRECONDITION` and this message.
     Fail(&'static str),
 }
 
 impl Operations {
+    /// Makes a learner a voter, and returns the new members.
     pub async fn promote(
         &self,
         group: GroupId,
@@ -53,6 +55,7 @@ impl Operations {
         Ok(members)
     }
 
+    /// Makes a voter a learner, and returns the new members.
     pub async fn demote(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         let advice = "it has no data to observe with. Remove it, then have it join as an observer";
         self.role_with_data(group, node, advice).await?;
@@ -175,6 +178,7 @@ impl Operations {
                 if let (OnRefusal::Fail(message), MAX_REFUSALS) = (on_refusal, refusals) {
                     return Err(Status::failed_precondition(message));
                 }
+                // Pinning stops the cluster's planner from choosing the members, which would undo this change.
                 self.agent.pin(group).await?;
                 let wanted = ConfChange {
                     expected: Some(membership.index),
@@ -213,6 +217,7 @@ impl Operations {
         let group = convert::group_id(request.group_id)?;
         let survivors = request.survivors.iter().copied().map(convert::node_id);
         let survivors = survivors.collect::<Result<BTreeSet<NodeId>, Status>>()?;
+        // The recovery is refused if the replica has changed since the operator inspected it.
         let seen = Seen {
             membership: Index(request.membership_index),
             last: (Index(request.last_index), Term(request.last_term)),

@@ -2,7 +2,8 @@
 //!
 //! An operation retries until this node sees its result, so a caller may repeat one that was cut off.
 //!
-//! `Node::assemble` builds one `Operations` from the node's parts, the directory's agent and the backup's shipper. All gRPC
+//! `Node::assemble` builds one `Operations` from the node's parts, the client of the cluster's directory and the uploader of the
+//! backup. All gRPC
 //! services call that one value, so no service needs to hold another.
 
 mod adding;

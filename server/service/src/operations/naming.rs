@@ -13,7 +13,7 @@ use crate::groups::{Backend, convert};
 
 impl Operations {
     /// Names a group through its log, so that each member stores the name with the group's state.
-    /// An enrolled node updates the directory first.
+    /// If the cluster has a directory (the group that lists all groups), the group's record there is updated first.
     pub async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;
@@ -30,7 +30,7 @@ impl Operations {
             self.agent.update_local(group, request).await?;
         }
         let mut called = self.node.host.machine().groups_named(&name);
-        called.retain(|_| !self.agent.is_enrolled()); // the directory has decided
+        called.retain(|_| !self.agent.is_enrolled()); // the directory has already checked the name
         if let Some(other) = called.into_iter().find(|other| *other != group) {
             return Err(Status::already_exists(format!(
                 "group {other} is called {name} already: clients would not know which one they mean"

@@ -11,7 +11,7 @@ use crate::groups::convert;
 use crate::telemetry::process::files_for_clients;
 
 impl Operations {
-    /// Sets a group's port through the directory.
+    /// Sets a group's port in its record in the directory, the group that lists all groups.
     /// Without a directory it uses the group's log, so that each member stores the port with the group's state.
     pub async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;

@@ -2,8 +2,8 @@
 //!
 //! The correction is an entry of the group's log. Recreating the replica would not be safe:
 //! 1. the first corrected node connects to the others, and the group elects a leader;
-//! 2. the second node votes and acknowledges entries while its own call arrives;
-//! 3. its new replica has forgotten both.
+//! 2. the second node votes and acknowledges entries just before it gets the repeated `Bootstrap`;
+//! 3. that call recreates the replica, which forgets the vote and the entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,6 +61,7 @@ impl Operations {
         }
     }
 
+    /// Whether `node` is the node that listens at this Raft address.
     async fn responds_at(&self, node: NodeId, address: &PeerAddress) -> bool {
         let about = &self.node.about;
         if address.to_string() == about.raft_address {
@@ -70,8 +71,9 @@ impl Operations {
         matches!(self.node.transport.identify(address).await, Ok(found) | Err(Error::Duplicate(found)) if found == node)
     }
 
-    /// Warns of a new group that lists this node's API address. A refusal would break groups that work: those with one member,
-    /// and those whose nodes another group connects.
+    /// Warns of a new group that lists this node's API address instead of its Raft address. It is not refused, because some such
+    /// groups work: those with one member,
+    /// and those whose nodes are already connected for another group.
     pub(super) fn warn_of_api_address(&self, group: GroupId, membership: &Membership) {
         let about = &self.node.about;
         let own = membership.members.get(&about.node);

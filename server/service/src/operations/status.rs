@@ -15,6 +15,7 @@ use super::Operations;
 use crate::error::BackendError;
 use crate::groups::{Backend, convert};
 
+/// How long a status request waits for a group's revision.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Operations {
@@ -108,6 +109,7 @@ impl Operations {
         tokio::time::timeout(REVISION_TIMEOUT, known).await.ok()?
     }
 
+    /// Converts the log's disk usage for the API.
     pub fn log_status(&self, space: &LogSpace) -> LogStatus {
         let (GroupId(pinned_by), pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
         LogStatus {

@@ -36,6 +36,7 @@ const FIRST_REVISION: i64 = 1;
 #[derive(Debug, Default)]
 struct RevisionSamples {
     samples: VecDeque<(Instant, i64)>,
+    /// The revision up to which this task has compacted the group.
     compacted: i64,
     /// The retention and the time of the last sample.
     last: Option<(Retention, Instant)>,
@@ -70,7 +71,8 @@ pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
     compact_by_policy(gate, Some(retention)).await;
 }
 
-/// As [`compact`], with the retention in each group's policy. `default` applies if a policy sets none.
+/// As [`compact`], with the retention in each group's policy (its settings in the cluster's records). `default` applies if a policy
+/// sets none.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let period = |retention| match retention {
         Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_PERIOD),
@@ -91,6 +93,7 @@ fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention>
     }
 }
 
+/// The loop of [`compact_by_policy`]. `period` gives the time between two samples for a retention.
 async fn compact_each<B: Backend>(
     gate: Gate<B>,
     default: Option<Retention>,

@@ -60,6 +60,7 @@ async fn compare(node: NodeParts, first_round: oneshot::Sender<()>) {
     }
 }
 
+/// Reads the clocks of the chosen peers whose last reading is old or doubtful, and updates the agreed time.
 async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let connected = &node.events.connected();
     let asking = choose(node, connected).into_iter().map(|(id, address)| {
@@ -85,6 +86,7 @@ async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
 fn choose(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
     let (mut all, own) = (node.transport.peers(), node.about.node);
     let catalog = node.gate.backend().catalog();
+    // A node's "wish" is the state that the operator has requested for it in the cluster's records.
     let enrolled = catalog.nodes().filter(|it| it.wish() != Wish::Retired);
     all.extend(enrolled.filter_map(|it| NodeId::new(it.node_id).zip(address(&it.raft_address))));
     all.remove(&own);

@@ -6,7 +6,7 @@
 //! [`compare`] makes the decisions. A member whose state differs from the majority's raises the alarm CORRUPT, and refuses its
 //! clients until an operator has it join again.
 //!
-//! Each group's id determines its moment within the period, so the groups of a node do not all compare at once.
+//! Each group's id determines its phase (time slot) within the period, so the groups of a node do not all compare at once.
 //!
 //! [`compare`]: multiraft_kv::compare
 
@@ -53,7 +53,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
         tokio::select! {
             applied = checks.recv() => match applied {
                 Ok(applied) => node.on_check(applied).await,
-                Err(RecvError::Lagged(_)) => {} // there will be others
+                Err(RecvError::Lagged(_)) => {} // a later comparison replaces the missed ones
                 Err(RecvError::Closed) => return,
             },
             _ = phases.tick(), if !period.is_zero() => {
@@ -65,6 +65,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     }
 }
 
+/// This node's part in the comparisons of all its groups.
 struct Comparing<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
@@ -100,6 +101,7 @@ impl<B: Backend> Comparing<B> {
         let own = self.gate.backend().header_info().member_id;
         match self.comparisons.decide(group, &voters, &alarmed) {
             Decision::Nothing => {}
+            // This member reports its own digest.
             Decision::Say(check) => self.propose(group, Request::Check(check)),
             Decision::Raise => {
                 tracing::error!(
@@ -109,6 +111,7 @@ impl<B: Backend> Comparing<B> {
                 );
                 self.propose_alarm(own, group, AlarmAction::Activate);
             }
+            // A majority of the voters has another digest.
             Decision::Yield => {
                 tracing::error!(
                     %group,
@@ -126,7 +129,8 @@ impl<B: Backend> Comparing<B> {
 
     /// Begins a comparison for each group of this phase that is due, and that this node leads or has just loaded.
     ///
-    /// In each phase, a leader with the alarm transfers its leadership, because it expires no lease and sends no snapshot.
+    /// In each phase, a leader with the alarm transfers its leadership, because such a leader neither expires leases nor sends
+    /// snapshots.
     async fn begin_due(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
         let machine = backend.machine();
@@ -155,6 +159,7 @@ impl<B: Backend> Comparing<B> {
         }
     }
 
+    /// Proposes a comparison. A leader first ends the alarms of members that have left the group.
     fn begin(&mut self, group: GroupId, alarmed: &BTreeSet<u64>, leads: bool) {
         let backend = Arc::clone(self.gate.backend());
         let is_gone = |member: &&u64| leads && !backend.is_member(group, **member);

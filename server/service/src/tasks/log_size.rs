@@ -107,6 +107,7 @@ pub(crate) async fn bound(
     };
     loop {
         tokio::time::sleep(PERIOD).await;
+        // A backlog is the part of a group's log that only lagging peers still need.
         let backlogs = host.peer_budget().backlogs();
         let backlog = |group| backlogs.get(&group).copied().unwrap_or_default();
         let size = |(group, entries, log_bytes): (GroupId, u64, u64)| Size {

@@ -17,7 +17,7 @@ use crate::config::memory::MemoryShares;
 use crate::groups::NodeParts;
 use crate::telemetry::cgroup::MemoryLimit;
 
-/// The assumed maximum growth of the indexes. The next measurement is due before they could use up the free memory at this rate.
+/// The assumed maximum growth of the indexes. The task measures again before growth at this rate could use up the free memory.
 const GROWTH_BYTES_PER_MILLISECOND: u64 = 512 << 10;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,8 @@ fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
     }
 }
 
-/// Keeps the state machine from building an index for which the kernel would kill the node. Call it before the log is replayed.
+/// Keeps the state machine from loading an index that would exceed the memory limit, and get the process killed. Call it before the
+/// log is replayed.
 pub(crate) fn bound_loads(machine: &KvMachine) {
     let limit = MemoryLimit::read();
     machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
@@ -47,10 +48,12 @@ pub(crate) async fn watch(node: NodeParts) {
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
         let before = admission.growth.own().clone();
+        // The verdict lists the groups whose growth is stopped ("stops"), and names the largest group if memory is running out.
         let verdict = policy::decide(memory, &groups, &before);
         log_change(node.about.node, memory, &before, &verdict);
         notifier.send(&node, &verdict.stops);
         admission.growth.set_own(verdict);
+        // The stops that a peer has requested expire unless it repeats them.
         for peer in admission.growth.expire(Instant::now()) {
             log_stops(peer, &Stops::new());
         }

@@ -17,7 +17,8 @@ const SATURATED: f64 = 0.8;
 /// A busy machine counts only if this node uses at least this share of its processors.
 /// Throttling the node would otherwise not help.
 const MIN_OWN_SHARE: f64 = 0.1;
-/// The disk counts as fully used when large batches take this share of the time. The store writes their bytes once more.
+/// The disk counts as fully used when the log spends this share of the time on large writes. It is below 1, because the store
+/// writes the same bytes again.
 const FULL_LOG_SHARE: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);

@@ -1,10 +1,12 @@
-//! Runs the store's scrub, and reports each replica with corrupt files. The engine then replaces ("refills") its state.
+//! Runs the store's scrub (a background check of all its files), and reports each replica with corrupt files. The engine then
+//! replaces ("refills") its state.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::groups::backend::Backend;
 
+/// The time between two checks for damage that the scrub has found.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Scrubs the store once in each `interval`. Zero disables the scrub.
@@ -13,7 +15,7 @@ pub(crate) async fn run<B: Backend>(backend: Arc<B>, interval: Duration) {
         return;
     }
     backend.machine().begin_scrub(interval);
-    // A replica without a leader keeps its intact keys, which may be the last copy.
+    // Damage is reported only while a leader can send a new state. The replica's intact keys may otherwise be the last copy.
     let can_refill = |group| backend.has_leader(group) && backend.check_local(group).is_ok();
     loop {
         tokio::time::sleep(PERIOD).await;

@@ -1,4 +1,7 @@
 //! Lists the bucket to find where a group's backup continues: its timeline (branch of history) and its position.
+//!
+//! A chain is a base (a whole copy of the group) and the slices of later changes. The tip is the end of the newest chain, and a cut
+//! is a consistent view of the local replica. To "join" a chain is to rebuild the state from its objects.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -29,6 +32,7 @@ impl Feed {
         } else {
             self.descent(shipper, archive, &mut tip, streams)?
         };
+        // `unproven` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven) = match descent {
             None => return Ok(Some(Outcome::NotReady)),
             Some(Descent::NeedsJoin) => {

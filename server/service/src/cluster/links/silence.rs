@@ -17,6 +17,7 @@ const OVERDUE_TICKS: u32 = 4;
 /// The number of silent ticks after which the tunnel is closed. The peer's groups have other leaders by then.
 const CLOSE_TICKS: u32 = 2 * OVERDUE_TICKS;
 
+/// A reader that sets `is_down` after [`OVERDUE_TICKS`] ticks without data, and fails after [`CLOSE_TICKS`].
 pub(super) struct Monitored<S> {
     stream: S,
     ticks: Interval,

@@ -1,4 +1,6 @@
 //! Diagnoses conflicts: replicas of one group with different histories, and groups that share a name.
+//!
+//! Two replicas have different histories if their logs do not come from the same group, although they have the same group id.
 
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
@@ -62,6 +64,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     problems
 }
 
+/// Converts a conflict to a problem with its remedies.
 fn describe(conflict: &Conflict, nodes: &[Node]) -> Problem {
     let group_id = conflict.groups()[0];
     let endpoint_flag = endpoints(nodes, |id| match conflict {

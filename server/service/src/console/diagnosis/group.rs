@@ -1,4 +1,7 @@
 //! Diagnoses one group: a missing leader, absent or lagging members, damaged replicas, and its quota.
+//!
+//! The directory is the group that holds a record of each node and each group. Its planner replaces the dead members of each group
+//! that is not pinned. A node's `silence` is the reason why it does not respond.
 
 use std::cmp::Reverse;
 
@@ -18,6 +21,7 @@ use super::{
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
 
+/// Returns why a replica has stopped serving although it keeps its data, if it has.
 fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
     Withdrawal::named_in(&status.failure)
 }
@@ -65,7 +69,9 @@ pub fn of_group(
         .collect()
 }
 
+/// The inputs for the diagnosis of one group.
 struct Group<'a> {
+    /// The status of the most up-to-date replica.
     best: &'a GroupStatus,
     replicas: &'a [Replica],
     nodes: &'a [Node],
@@ -92,7 +98,8 @@ impl Group<'_> {
         self.directory?.catalog.group(self.best.group_id)
     }
 
-    /// Returns the remedy that makes the planner replace a member. A retired member of a managed group is replaced without one.
+    /// Returns the remedy that makes the planner replace a member. Returns `None` if the planner will replace the member anyway,
+    /// because its node is retired.
     fn replacement(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
         let (text, subcommand) = if record.is_pinned {
@@ -188,6 +195,7 @@ impl Group<'_> {
         })
     }
 
+    /// Returns the problem of a group without a leader, or `None` if it has one.
     fn leader(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
@@ -262,6 +270,7 @@ impl Group<'_> {
         )
     }
 
+    /// Returns the problem of a member that is absent, lags, or is cut off from the leader.
     fn member(&self, node: u32) -> Option<Problem> {
         // A replica that a move is adding is no problem. The move shows its progress.
         if self
@@ -332,6 +341,7 @@ impl Group<'_> {
         ))
     }
 
+    /// Returns the problem of a replica whose data cannot be used.
     fn damage(&self, replica: &Replica) -> Option<Problem> {
         let (node, failure) = (replica.node_id, &replica.status.as_ref()?.failure);
         if let Some(withdrawal) = replica.status.as_ref().and_then(withdrawal) {
@@ -366,6 +376,7 @@ impl Group<'_> {
         ))
     }
 
+    /// Returns the problem of a group that is near or at its quota.
     fn quota(&self) -> Option<Problem> {
         let Replica { bytes, quota, .. } = self
             .replicas
@@ -373,6 +384,7 @@ impl Group<'_> {
             .filter(|replica| is_near_quota(replica.bytes, replica.quota))
             .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
         let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
+        // A shift by 19 converts bytes to MiB, and doubles the number.
         let double = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(

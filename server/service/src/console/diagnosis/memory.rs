@@ -4,6 +4,7 @@ use multiraft_proto::console::{Health, Node, Problem};
 
 use super::{about, label, problem, remedy};
 
+/// Returns a problem if the node reports a memory shortage. The [`Health`] value only gives its severity.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let shortage = node.memory_shortage.as_ref()?;
     let (health, state, effect) = match shortage.stopped_groups {

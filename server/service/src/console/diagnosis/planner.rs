@@ -47,6 +47,7 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     problems
 }
 
+/// Returns the problem of a directory without a leader.
 pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
     let voters = directory
         .catalog
@@ -89,6 +90,8 @@ pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
     )
 }
 
+/// Returns the problem of a planner that has stopped, because too many nodes of one cell (a set of nodes that share groups) are
+/// down.
 fn mass_failure(nodes: &[Node]) -> Problem {
     problem(
         Health::NoLeader,
@@ -149,7 +152,9 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
     )
 }
 
-/// Returns the problem of a silent node whose machine (its seat) has lost its disk, and runs under a newer node id.
+/// Returns the problem of a node that is down because its machine has lost its disk, and now runs under a newer node id.
+///
+/// Both ids have the same seat, which is the machine's fixed number.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);

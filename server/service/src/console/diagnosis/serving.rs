@@ -1,4 +1,7 @@
 //! Diagnoses a node that runs and has a healthy disk, but does not serve properly.
+//!
+//! A problem's [`Health`] value only gives its severity. A node's `silence` is the reason why it does not respond, and is empty if
+//! it does.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,9 @@ use crate::console::diagnosis::is_down;
 /// The reasons for refusing writes, as reported by replicas that have data and a leader. Other replicas may be out of date.
 #[derive(Default)]
 pub(super) struct Obstacles {
+    /// The groups with an etcd alarm, which stops all puts.
     pub alarmed: BTreeSet<u32>,
+    /// The groups that have no quorum without a voter whose disk is full.
     lacking_space: BTreeSet<u32>,
     /// The groups with an undamaged replica.
     served: BTreeSet<u32>,
@@ -24,6 +26,7 @@ impl Obstacles {
             let states = report.groups.iter().flat_map(unpack);
             let sound = states.filter(|(_, health)| *health < Health::Damaged);
             let mut served: BTreeSet<u32> = sound.map(|(id, _)| id).collect();
+            // A witness stores no data, so its report does not count.
             for id in &report.witnessed {
                 served.remove(id);
             }

@@ -15,6 +15,7 @@ use multiraft_server_cluster::internal::health::Admission;
 use super::{EventHub, NodeState};
 
 impl NodeState {
+    /// Whether the events of this replica are being withheld.
     pub(super) fn withholds(&self, group: GroupId) -> bool {
         self.unadmitted.get(&group) == Some(&Admission::Withheld)
     }
@@ -30,6 +31,7 @@ impl EventHub {
         self
     }
 
+    /// Whether the membership records this node's incarnation, the random id of its data directory.
     pub(super) fn is_recorded_in(&self, membership: &Membership) -> bool {
         self.incarnation
             .is_none_or(|own| membership.incarnations.get(&self.node) == Some(&own))
@@ -55,7 +57,8 @@ impl EventHub {
         node_state.unadmitted.remove(&group);
     }
 
-    /// Publishes the withheld events of each of these replicas that still has no leader.
+    /// Publishes the withheld events of these replicas, although no leader has admitted them. A replica that knows a leader is
+    /// skipped.
     pub(crate) fn announce(&self, groups: &[GroupId]) {
         let mut node_state = self.node_state.lock();
         for &group in groups {
@@ -65,11 +68,12 @@ impl EventHub {
         }
     }
 
-    /// Whether the replica has stopped because its peers have another history.
+    /// Whether the replica has stopped because its log conflicts with those of its peers.
     pub(crate) fn is_in_conflict(&self, group: GroupId) -> bool {
         self.node_state.lock().withdrawn.get(&group) == Some(&Withdrawal::Conflict)
     }
 
+    /// Counts the replicas that have stopped serving for this reason, but keep their data.
     pub(crate) fn count_withdrawn(&self, reason: Withdrawal) -> usize {
         let node_state = self.node_state.lock();
         node_state
@@ -86,6 +90,7 @@ impl EventHub {
         }
     }
 
+    /// Publishes a replica's withheld events with the current time, and stops withholding its later events.
     pub(super) fn release(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
         if let Some(admission) = node_state.unadmitted.get_mut(&group)
             && std::mem::replace(admission, Admission::Announced) == Admission::Withheld

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The publisher adds an event to the ring, and wakes at most one task. Each wake-up of a watcher costs a pass through gRPC and a
-//! socket write, for one event or for a hundred. That task therefore wakes only [`LOT`] watchers in each [`PAUSE`], in the order
+//! socket write, for one event or for a hundred. The waking task therefore wakes only [`LOT`] watchers in each [`PAUSE`], in the
+//! order
 //! in which they began to wait. With more watchers, each is woken later and gets more events at once.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -41,11 +42,12 @@ struct Ring {
     events: VecDeque<Event>,
     /// The number of events published so far, which is the sequence number of the next one.
     end: u64,
-    /// The watchers that wait for an event, keyed by ticket. The first has waited longest.
+    /// The watchers that wait for an event, keyed by ticket. Tickets are consecutive numbers, so the first has waited longest.
     waiting: BTreeMap<u64, Waiting>,
     next_ticket: u64,
 }
 
+/// A waiting watcher, as the ring stores it.
 struct Waiting {
     /// [`Ring::end`] when the watcher began to wait. It never decreases from one ticket to the next.
     seen: u64,
@@ -62,6 +64,7 @@ pub struct Watcher {
     feed: Arc<Feed>,
     /// The sequence number of the first event that was not taken yet.
     next: u64,
+    /// The events that were copied from the ring, and not returned yet.
     taken: std::vec::IntoIter<Event>,
     slot: Option<WaiterSlot>,
     has_lost: bool,
@@ -140,6 +143,7 @@ impl Ring {
         batch
     }
 
+    /// Adds a watcher to the end of the wait queue.
     fn wait(&mut self) -> WaiterSlot {
         let (wake, woken) = oneshot::channel();
         let (ticket, seen) = (self.next_ticket, self.end);

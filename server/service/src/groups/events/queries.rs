@@ -75,7 +75,8 @@ impl EventHub {
             .map_or(0, |group| group.leader_changes)
     }
 
-    /// Returns the command format that `of` reads from a group's membership, or `None` if the group has no local replica.
+    /// Returns the command format (the version of the commands' encoding) that `of` reads from a group's membership, or `None` if
+    /// the group has no local replica.
     pub(crate) fn format(&self, group: GroupId, of: fn(&Membership) -> u32) -> Option<u32> {
         let node_state = self.node_state.lock();
         Some(of(&node_state.groups.get(&group)?.membership))
@@ -130,7 +131,9 @@ impl EventHub {
         members
     }
 
-    /// Returns the members that store the data of any group that this node has left, or whose current state it lacks.
+    /// Returns the nodes that store the data of the groups that this node cannot serve itself.
+    ///
+    /// Those are the groups that it has left, and those whose local replica has no state or is still catching up.
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
@@ -152,6 +155,7 @@ impl EventHub {
         !node_state.replays.is_empty() || groups.any(|group| self.lacks_state(group))
     }
 
+    /// Whether the local replica has no usable state, or is a witness (a voter that stores no data).
     fn lacks_state(&self, group: &GroupState) -> bool {
         let own = group.membership.members.get(&self.node);
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)

@@ -22,6 +22,7 @@ use super::{EventHub, NodeState};
 pub(crate) struct Replay(u64);
 
 impl NodeState {
+    /// Updates the set of replicas without a leader.
     pub(super) fn record_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some() {
             self.leaderless.remove(&group);
@@ -35,6 +36,7 @@ impl NodeState {
         self.replays.insert(group, Replay(self.last_replay));
     }
 
+    /// Returns the replays of the replicas that know a leader. Only they can get a read index.
     fn led_replays(&self) -> impl Iterator<Item = (GroupId, Replay)> {
         let replays = self.replays.iter().map(|(group, replay)| (*group, *replay));
         replays.filter(|(group, _)| self.leader(*group).is_some())
@@ -42,6 +44,7 @@ impl NodeState {
 }
 
 impl EventHub {
+    /// Returns the phase ("standing") of a group's local replica, as in the diagram above.
     pub(crate) fn standing(&self, group: GroupId) -> Standing {
         self.standing_and_leader(group).0
     }
@@ -73,6 +76,7 @@ impl EventHub {
         replay.filter(|_| self.standing(group) == Standing::Replaying)
     }
 
+    /// Returns the replicas that are not in normal service, for the health checks.
     pub(crate) fn unsettled(&self) -> Unsettled {
         let node_state = self.node_state.lock();
         Unsettled {
@@ -100,7 +104,7 @@ impl EventHub {
 
     /// Ends a replay, after the replica has applied a read index that was requested during it.
     pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
-        let is_witness = self.standing(group) == Standing::Witness; // a witness has asked no leader
+        let is_witness = self.standing(group) == Standing::Witness; // a witness requests no read index
         let mut node_state = self.node_state.lock();
         if node_state.replays.get(&group) == Some(&replay) {
             node_state.replays.remove(&group);

@@ -23,7 +23,7 @@ pub(crate) struct ResolvedCall {
 }
 
 impl ResolvedCall {
-    /// Marks a call that has waited, so that it is resolved again.
+    /// Makes the next lookup resolve the call again. It is used for a call whose message arrives late.
     ///
     /// Otherwise: 1. a client sends its headers; 2. the name moves to another group, or the client loses its right; 3. the
     /// message arrives a minute later, and is admitted to the old group.
@@ -33,7 +33,7 @@ impl ResolvedCall {
 }
 
 impl<B: Backend> Gate<B> {
-    /// Returns the result that a request carries, or resolves the request if that result is missing or has expired.
+    /// Returns the [`ResolvedCall`] in a request's extensions. Resolves the request if that value is missing or has expired.
     pub(crate) fn resolve(
         &self,
         metadata: &MetadataMap,

@@ -8,13 +8,14 @@ use multiraft_engine::types::GroupId;
 use super::Gate;
 use crate::groups::backend::Backend;
 
-/// The time after which etcd repeats its request for a read index.
+/// The time after which etcd repeats its request for a read index. A longer wait counts as slow.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 /// A write that waits for its group.
 pub(super) struct PendingWrite<'a, B: Backend> {
     gate: &'a Gate<B>,
     group: GroupId,
+    /// Whether the drop counts a failure. It starts as true, so that a cancelled write is counted.
     is_failed: bool,
 }
 

@@ -66,7 +66,7 @@ impl<B: Backend> Gate<B> {
         let pending = PendingRead::begin(self, group);
         let needed = self.backend.read_barrier(group).await?;
         drop(pending);
-        // A replica that has got its first snapshot during this wait has only now begun its replay.
+        // A replica that has got its first snapshot during this wait must still catch up with the log.
         self.backend.catch_up(group).await?;
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
@@ -75,7 +75,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Adds the client's name for the group to a command.
-    /// Only a cluster with a directory logs fences, so other nodes add nothing.
+    /// Only a node that is enrolled in a directory (the group that lists all groups) adds it, because no other node logs fences.
     pub(super) fn addressed(&self, command: Bytes) -> Bytes {
         match self.chosen() {
             Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
@@ -84,7 +84,8 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Fails if the group had lost the client's name when it applied a command.
-    /// A group without a fence applies the command under any name, so the client then gets a timeout, and not the result.
+    /// A group without a fence applies the command under any name, so the write has taken effect. The client then gets a timeout,
+    /// which means an unknown outcome.
     pub(super) fn check_outcome(
         &self,
         group: GroupId,

@@ -38,6 +38,8 @@ impl<B: Backend> Gate<B> {
         Ok(self.resolve(metadata, extensions, audit)?.group)
     }
 
+    /// Returns the group that a request selects. Fails if the client may not access it, and calls `on_refusal` if its name lacks
+    /// the right.
     pub(super) fn authorise_group(
         &self,
         metadata: &MetadataMap,
@@ -54,7 +56,7 @@ impl<B: Backend> Gate<B> {
         self.choose(own, metadata, extensions)
     }
 
-    /// Returns the group that a health check selects. A client with any role may check any group.
+    /// Returns the group that a health check selects ("means"). A client with any role may check any group.
     pub fn meant_by(
         &self,
         metadata: &MetadataMap,
@@ -66,6 +68,9 @@ impl<B: Backend> Gate<B> {
         }
     }
 
+    /// Combines the group of the client's certificate with the group that the request names. Both must be the same group.
+    ///
+    /// Fails for a deleted group, and for the directory (the group that lists the cluster's nodes and groups).
     fn choose(
         &self,
         own: Option<Choice>,
@@ -136,7 +141,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Returns the group for a request that selects none.
-    /// If a restore has replaced the configured group, its successor is returned.
+    /// If a restore has replaced the configured group, the replacing group is returned.
     pub(crate) fn default_group(&self) -> Result<GroupRef, Status> {
         Ok(match self.configured_default()? {
             GroupRef::Id(id) => GroupRef::Id(self.backend.records().successor(id).unwrap_or(id)),
@@ -168,7 +173,8 @@ Status::invalid_argument(format!(
         Ok(choices)
     }
 
-    /// Returns the groups that a client's certificate names, by host name or by tenant.
+    /// Returns the groups that a client's certificate names, by host name or by tenant id. A tenant keeps its id when a restore
+    /// replaces its group.
     fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let names = names.filter(|_| self.mode().sole_group().is_none());
@@ -281,6 +287,7 @@ Status::invalid_argument(format!(
         );
         let enrolled = self.node().filter(|_| records.is_enrolled());
         if let Some(node) = enrolled {
+            // The directory's records take precedence over the names in the local replicas.
             groups = names::named(&records.read(), &name, node, groups);
         }
         match groups[..] {

@@ -1,4 +1,5 @@
-//! Proposes commands of a newer format, such as changes of a group's options. All members must support that format first.
+//! Proposes commands of a newer format (version of their encoding), such as changes of a group's options. All members must support
+//! that format first.
 
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::telemetry::traces::Kind;
 
 /// How long the members of a new group may take to report their command formats.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time between two checks of the group's command format.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl<B: Backend> Gate<B> {
@@ -40,9 +42,11 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         change: OptionChange,
     ) -> Result<Response, Status> {
+        // The "ticket" is the permit of the group's rate limit.
         let permit = self
             .ticket(group, &Credentials::None, Kind::Write("Maintenance"), 0)
             .await?;
+        // Options exist since command format 2.
         self.await_format(group, 2).await?;
         let _pin = self.load(group).await;
         let outcome = self

@@ -17,7 +17,7 @@ use crate::groups::outage::Outage;
 /// How long an export or a new watch waits for an election.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
-/// The index that an export of a group must have applied.
+/// The log index up to which an export (a copy of a group) must contain all writes.
 pub(crate) struct CopyPoint {
     pub index: Index,
     /// Whether a quorum has confirmed that no acknowledged write is newer.
@@ -26,7 +26,7 @@ pub(crate) struct CopyPoint {
 
 impl<B: Backend> Gate<B> {
     /// Waits until the replica has caught up, so that its access rules are current.
-    /// A replica without a state still serves its status.
+    /// A request that any known user may send, such as for the status, does not wait if the replica has no state.
     pub(super) async fn await_rules(&self, group: GroupId, need: &Need) -> Result<(), Status> {
         if *need == Need::Known && self.backend.check_local(group).is_err() {
             return Ok(());
@@ -35,7 +35,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Admits a request for a group's members, even without a leader.
-    /// They are not part of the group's data, and an operator needs them to begin a recovery.
+    /// The members are not part of the group's data, and an operator needs them to begin a recovery.
     pub(crate) async fn admit_without_quorum<T: Sync>(
         &self,
         request: &Request<T>,
@@ -89,7 +89,7 @@ impl<B: Backend> Gate<B> {
         let mut revision = None;
         loop {
             alarm.notified().await;
-            // A slow replica keeps its streams while it applies entries, and no member is better.
+            // A replica on a slow disk keeps its streams if it still applies entries, unless other nodes should be preferred.
             let applied = self.backend.machine().revision_now(group).or(revision);
             if std::mem::replace(&mut revision, applied) != applied
                 && self.backend.condition() == NodeCondition::Stuck
@@ -97,6 +97,7 @@ impl<B: Backend> Gate<B> {
             {
                 outage = Outage::default();
             }
+            // `check_news` fails while the replica receives no new writes. `look` fails once that has lasted too long.
             if let Err(error) = outage.look(self.backend.check_news(group)) {
                 return error.into();
             }
@@ -116,7 +117,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Whether a client is root by its certificate. No change of a group's access rules takes that right away.
+    /// Whether the client's certificate names the user `root`. No change of a group's access rules takes that right away.
     pub(crate) fn is_certified_root<T>(&self, request: &Request<T>) -> bool {
         let from = self.credentials(request.metadata(), request.extensions());
         matches!(from, Ok(Credentials::CommonName(name)) if name == "root")

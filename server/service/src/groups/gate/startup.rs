@@ -19,7 +19,7 @@ use crate::groups::backend::Backend;
 const RETRY_PERIOD: Duration = Duration::from_millis(50);
 
 impl<B: Backend> Gate<B> {
-    /// Whether calls have to wait for [`Self::opened`].
+    /// Whether the member is still starting, so that calls have to wait for [`Self::opened`].
     pub(crate) fn is_opening(&self) -> bool {
         if self.mode().member().is_none() || self.opened.initialized() {
             return false;
@@ -36,6 +36,7 @@ impl<B: Backend> Gate<B> {
     /// Such a member must not serve yet. Otherwise: 1. a rolling replacement takes it for a voter, as in etcd; 2. the replacement
     /// stops the next member; 3. the group has no quorum.
     pub(crate) fn awaits_vote(&self) -> bool {
+        // The node id of an added member encodes the role ("invitation") with which it was added.
         let is_waiting = |node: u32| {
             Invitation::of(node) == Some(Invitation::Voter)
                 && !self
@@ -48,7 +49,8 @@ impl<B: Backend> Gate<B> {
             && self.node().is_some_and(|node| is_waiting(node.get()))
     }
 
-    /// Gives a restored group a secret key for its tokens, unless it has one after the entry `needed`.
+    /// Gives a group a random key for signing tokens, if it still has the blank key of a restored database once entry `needed` is
+    /// applied.
     pub(crate) async fn replace_blank_key(&self, needed: Index) -> Result<(), Status> {
         let group = EtcdMember::GROUP;
         let asked = self.ask(group, move |machine| {

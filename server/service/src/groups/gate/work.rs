@@ -23,14 +23,15 @@ use super::Gate;
 use crate::admission::{Cost, Permit};
 use crate::groups::backend::Backend;
 
-/// How much older than its request the state may be on which an estimate is based.
+/// The maximum staleness of the state from which a request's work is estimated.
 const MAX_STATE_AGE: Duration = Duration::from_secs(1);
 
 /// The concurrency permit of an expensive request. `None` for any other request.
 pub(super) type ExpensivePermit = Option<Arc<OwnedSemaphorePermit>>;
 
 impl<B: Backend> Gate<B> {
-    /// Estimates the work of a request. Fails if that work exceeds the limits.
+    /// Estimates the work of a request from its `reach`, the parts whose cost depends on the state. Fails if that work exceeds the
+    /// limits.
     pub async fn work(&self, group: GroupId, reach: &Reach) -> Result<Work, Status> {
         if let Some(Ok(work)) = self.backend.machine().work_now(group, reach) {
             return Ok(work);
@@ -64,7 +65,7 @@ impl<B: Backend> Gate<B> {
         check().await
     }
 
-    /// Waits until the local state is at most [`MAX_STATE_AGE`] old.
+    /// Waits for a read barrier, unless the last one is at most [`MAX_STATE_AGE`] old.
     /// A replica that catches up after a restart would estimate from stale keys.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
         let (tenant, begin) = (self.tenant(group), Instant::now());
@@ -96,6 +97,7 @@ impl<B: Backend> Gate<B> {
                 permit.pay(due).await?;
                 paid = cost;
             } else if expensive.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
+                // The request is costly, or can store more bytes than it carries ("multiplies").
                 expensive = Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {
                 permit.charge(due);

@@ -40,6 +40,7 @@ pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
     Some(PeerAddress { host, port })
 }
 
+/// The client address and the routing settings of this node and of each known peer.
 pub(super) struct AddressBook {
     own: Entry,
     peers: Mutex<BTreeMap<u32, Entry>>,
@@ -121,6 +122,7 @@ impl AddressBook {
         }
     }
 
+    /// Applies [`MAX_ENTRIES`].
     fn prune(&self, transport: &TcpTransport) {
         let named = transport.peers();
         let mut peers = self.peers.lock();
@@ -181,6 +183,7 @@ impl HostBackend {
                 Some(asked) = asking.join_next() => if let Ok(Some((node, response))) = asked {
                     book.record_response(node, response);
                 },
+                // The failed write is repeated below.
                 () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}
             }
             book.prune(transport);
@@ -215,6 +218,7 @@ async fn ask(
     None
 }
 
+/// Writes the entries to the file. The field `directory` of a response holds an address book.
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
     let response = PeerResponse {
         directory,

@@ -38,10 +38,12 @@ pub(super) struct Monitor {
     verdicts: RwLock<Arc<Verdicts>>,
 }
 
+/// The state machine, and the output of its steps.
 struct Stepper {
     health: Health,
     /// The actions that the driver has not taken yet.
     actions: Vec<Action>,
+    /// Whether the [`driver`] loop has started.
     has_driver: bool,
 }
 
@@ -62,7 +64,8 @@ impl Monitor {
 }
 
 impl NodeParts {
-    /// Runs a step, and returns verdicts that reflect all events so far. The caller must hold no lock of the node.
+    /// Runs a step of the state machine, and returns verdicts that reflect all events so far. The caller must hold no lock of the
+    /// node.
     pub(crate) fn judge(&self) -> Arc<Verdicts> {
         let monitor = &self.gate.backend().monitor;
         let mut stepper = monitor.stepper.lock();
@@ -86,16 +89,19 @@ impl HostBackend {
         self.monitor.settings.election_time
     }
 
+    /// Returns why the local replica of a group does not serve properly, or `None` if it does.
     pub(crate) fn obstacle(&self, group: GroupId) -> Option<Obstacle> {
         self.verdicts().obstacle(group, self.observe_replica(group))
     }
 
+    /// Returns how well the local replica can serve a call. Forwarding ranks the members by it.
     pub(crate) fn fitness(&self, group: GroupId) -> Fitness {
         let members = || self.events.configuration(group);
         self.verdicts()
             .fitness(group, self.observe_replica(group), members)
     }
 
+    /// Fails if the open streams of a group, such as watches, cannot be served here at present.
     pub(super) fn check_streams(&self, group: GroupId) -> Result<(), BackendError> {
         match self.verdicts().streams(group, self.observe_replica(group)) {
             Streams::Stay => Ok(()),
@@ -107,12 +113,13 @@ impl HostBackend {
         }
     }
 
-    /// Returns this node's health for a peer. It is measured at this call, because the peer dates it by the time of its request.
+    /// Returns this node's health for a peer. It is measured now, because the peer assumes that it is no older than its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
         let disk = host::observe_disk(&self.host, || self.host.has_room());
         self.events.unsettled().health_for_peer(disk)
     }
 
+    /// Queues a peer's notice about its disk space. A change between full and not full triggers a step at once.
     pub(super) fn on_notice(&self, from: NodeId, notice: &PeerRequest) {
         let input = Input::Notice(from, Box::new(notice.clone()));
         self.monitor.inputs.lock().push(input);

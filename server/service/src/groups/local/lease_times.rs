@@ -98,6 +98,8 @@ impl HostBackend {
         response.unwrap_or(Err(BackendError::Timeout))
     }
 
+    /// Makes one attempt to get the remaining time. The leader must have applied entry `needed`. `None` means that the caller must
+    /// retry.
     async fn ask_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let leader = self.events.leader(group)?;
         if leader == self.about.node {
@@ -113,7 +115,8 @@ impl HostBackend {
             sender.send(None).ok();
         }
         let Some(response) = response.await.ok()? else {
-            // A leader of an earlier version counts all time since the renewal.
+            // The leader's version does not know the request. Such a leader never pauses a lease's clock, so the local estimate
+            // without pauses applies.
             let time = self.machine().lease_time_now(group, needed, id)?;
             return Some(time.remaining_without_pauses);
         };
@@ -122,7 +125,7 @@ impl HostBackend {
     }
 
     /// Returns the remaining time if this node leads.
-    /// A deposed leader may still respond: its clock has not paused, so its result is not too high.
+    /// A deposed leader may still respond: a new leader can only extend the lease, so the result is not too high.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let time = self.machine().lease_time_now(group, needed, id)?;
         let leads = self.events.leader(group) == Some(self.about.node);

@@ -18,6 +18,7 @@ use super::HostBackend;
 /// How long a peer may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Sends one inquiry to a peer of this cluster, and returns its response.
 pub(super) async fn inquire(
     transport: &TcpTransport,
     node: NodeId,
@@ -30,7 +31,7 @@ pub(super) async fn inquire(
 }
 
 /// Asks the node at an address for its cluster id and a group's members.
-/// `guess` has the expected ids of the cluster and the node.
+/// `guess` has the expected ids of the cluster and the node. The caller need not be a member of that cluster yet.
 pub(crate) async fn members_at(
     visitor: (&Credentials, &PeerPorts),
     guess: (u64, NodeId),
@@ -86,11 +87,13 @@ impl HostBackend {
     /// Serves a request whose `subject` is unset. Each of its other fields asks for one part of the response.
     pub(crate) fn respond_to_peer(&self, from: NodeId, request: &PeerRequest) -> PeerResponse {
         let mut response = PeerResponse::default();
+        // The field is set in a peer's notice about its free disk space.
         if request.lacks_room.is_some() {
             self.on_notice(from, request);
         }
         response.health = request.health.then(|| self.health_for_peer());
         response.padding = padding_for(request);
+        // Here `directory` means the address book.
         if request.directory {
             response.directory = self.address_book.entries();
         }

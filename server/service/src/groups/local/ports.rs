@@ -11,8 +11,10 @@ use super::HostBackend;
 /// The address at which a group's port is served, or why it is not.
 pub(crate) type PortState = Result<String, String>;
 
+/// The settings and the state of the groups' ports on this node.
 pub(super) struct Ports {
     pub host: String,
+    /// The value of `--group-port-offset`.
     pub offset: u16,
     pub states: Mutex<BTreeMap<(GroupId, u16), PortState>>,
 }

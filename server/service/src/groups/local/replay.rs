@@ -1,7 +1,7 @@
 //! Ends each [replay](crate::groups::events::replays), the phase in which a started replica catches up and does not serve.
 //!
 //! A replay ends when the replica applies a read index (thesis §6.4). A task requests one as soon as the replica knows a leader.
-//! The group is not quiesced at that time, so the request wakes no idle group.
+//! The group has just been active at that time, so the request wakes no quiesced (idle) group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,6 +42,7 @@ impl HostBackend {
         }
     }
 
+    /// As [`Self::end_replay`], but only logs a failure. Returns the group.
     async fn try_to_end(&self, group: GroupId, replay: Replay) -> GroupId {
         if let Err(error) = self.end_replay(group, replay).await {
             tracing::debug!(%group, %error, "a replica has not caught up yet");
@@ -49,6 +50,7 @@ impl HostBackend {
         group
     }
 
+    /// Waits for a read index, and then marks the replay as ended.
     pub(super) async fn end_replay(
         &self,
         group: GroupId,

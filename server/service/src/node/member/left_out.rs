@@ -1,6 +1,7 @@
 //! Detects that a peer of this etcd member has forced a new cluster (`--force-new-cluster`) without it.
 //!
-//! The new cluster informs only a replica that contacts it through Raft, which then stops as an outcast. The member therefore
+//! The new cluster informs only a replica that contacts it through Raft, which then stops as an outcast (a replica that a recovery
+//! has left out). The member therefore
 //! also polls its peers. Otherwise: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients
 //! write to two histories.
 //!
@@ -48,13 +49,16 @@ impl Node {
         None
     }
 
+    /// Polls one peer. Returns its address at once if it has recovered the group without this member, and `None` after a pause
+    /// otherwise.
     async fn ask_and_pause(
         &self,
         peer: NodeId,
         address: PeerAddress,
     ) -> (NodeId, Option<PeerAddress>) {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
-        // A peer that is merely behind may lack this member too, but has seen no later recovery.
+        // A peer that is merely behind may lack this member too, but has seen no later recovery. Each recovery raises the term to a
+        // higher multiple of `TERM_LEAP`.
         if let Some((term, theirs)) = view_of(&parts.transport, peer, &address, group).await
             && !theirs.members.contains_key(&parts.about.node)
             && let Some(own) = parts.host.status(&[group]).await.pop()

@@ -32,6 +32,7 @@ impl SnapshotView for Database {
     }
 }
 
+/// A snapshot writer that only computes the hash of its input.
 #[derive(Default)]
 struct Hashing(Sha256);
 
@@ -61,6 +62,7 @@ pub fn restored_digest(database: &Path) -> io::Result<[u8; 32]> {
 }
 
 impl Node {
+    /// Starts the group from an etcd database, with this node as one of its initial members.
     pub(super) async fn restore(
         &self,
         members: Membership,
@@ -111,6 +113,7 @@ impl Node {
                     .await
                 {
                     Ok(()) => has_begun = true,
+                    // These refusals are temporary or show that no recovery is needed, so the loop checks again.
                     Err(RecoverError::Refused(
                         RecoveryRefusal::HasLeader(_)
                         | RecoveryRefusal::HasQuorum

@@ -90,6 +90,7 @@ impl Upload {
                 Framing::File if data.len() > MAX_PART_BYTES => {
                     return Err(invalid("a part of more than 1 MiB"));
                 }
+                // The pieces of a file need no length prefix.
                 Framing::File => {}
                 // The reader refuses a part that is too long.
                 Framing::LegacyParts => {
@@ -178,12 +179,13 @@ impl Incoming {
         }
     }
 
+    /// Appends data. The last [`HASH_BYTES`] stay in `tail`.
     fn take(&mut self, data: &[u8]) -> io::Result<()> {
         self.held.extend_from_slice(data);
         self.write(self.held.len().saturating_sub(HASH_BYTES))
     }
 
-    /// Moves the first `count` held bytes into the file.
+    /// Moves the first `count` bytes of `tail` into the file.
     fn write(&mut self, count: usize) -> io::Result<()> {
         let known = &self.held[..count];
         self.file.write_all(known)?;

@@ -103,6 +103,7 @@ fn split(stops: &Stops) -> Vec<MemoryNotice> {
             notices.push(std::mem::replace(&mut notice, from(id)));
         }
         match stop {
+            // `Large` refuses only large requests that add data, and `All` refuses all of them.
             Stop::Large => notice.limited_groups.push(id),
             Stop::All => notice.stopped_groups.push(id),
         }

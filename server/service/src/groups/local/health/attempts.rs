@@ -10,10 +10,11 @@ use parking_lot::Mutex;
 
 use crate::groups::records::now;
 
+/// The slow and failed calls of all groups on this node. Each call is timed by one [`Attempt`].
 #[derive(Default)]
 pub(crate) struct Attempts {
     calls: Mutex<Calls>,
-    /// Whether any group has a run of failures. While it is false, a quick success takes no lock.
+    /// Whether any group has a streak of consecutive failed calls. While it is false, a fast successful call takes no lock.
     has_streaks: AtomicBool,
 }
 
@@ -23,13 +24,15 @@ pub(crate) struct Attempt<'a> {
     group: GroupId,
     /// The member that is to serve the call.
     member: NodeId,
-    /// The time at which that member got the call.
+    /// The time at which `member` got the call.
     asked: Duration,
+    /// The time at which the call started. It is earlier than `sent_to_member_at` if the call has moved to another member.
     began: Duration,
     has_succeeded: bool,
 }
 
 impl Attempts {
+    /// Starts timing a call that `member` is to serve.
     pub fn begin(&self, group: GroupId, member: NodeId) -> Attempt<'_> {
         let began = now();
         Attempt {
@@ -47,10 +50,12 @@ impl Attempts {
         self.calls.lock().is_late(now(), group, member)
     }
 
+    /// Returns the groups with a long streak of failed calls, each with the member that was to serve the last one.
     pub(super) fn failing(&self) -> BTreeMap<GroupId, NodeId> {
         self.change(|calls| calls.failing(now()))
     }
 
+    /// Updates the record of calls, and refreshes `has_streaks`.
     fn change<T>(&self, change: impl FnOnce(&mut Calls) -> T) -> T {
         let mut calls = self.calls.lock();
         let result = change(&mut calls);
@@ -71,6 +76,8 @@ impl Attempt<'_> {
         }
     }
 
+    /// Ends the attempt as a success. An attempt that is dropped without this call counts as failed, if it has lasted
+    /// [`LONG_WAIT`].
     pub fn succeed(mut self) {
         self.has_succeeded = true;
     }
@@ -79,6 +86,7 @@ impl Attempt<'_> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let (now, attempts) = (now(), self.attempts);
+        // The member counts as slow, whether or not the call has succeeded.
         if now >= self.asked + LONG_WAIT {
             attempts.change(|calls| calls.on_late(now, self.group, self.member));
         }

@@ -37,7 +37,9 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         while let Some(Ok(outcome)) = tasks.try_join_next() {
             monitor.inputs.lock().push(outcome);
         }
+        // This runs one step, which queues the actions below.
         node.judge();
+        // On a full disk, these groups may use the reserved space, because they have no quorum without a full voter.
         let needing = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_needed(Arc::clone(&needing));
@@ -77,6 +79,7 @@ fn look_at_reads(node: &NodeParts) {
     }
 }
 
+/// Sends a health check to a peer.
 async fn ask(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
     match send(&node, peer, &kind.request()).await {
         Some(response) => Input::Responded(peer, response.health),
@@ -84,6 +87,7 @@ async fn ask(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
     }
 }
 
+/// Sends the parts of a notice about this node's disk space, until one fails.
 async fn notify(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Input {
     for part in parts.iter() {
         if send(&node, peer, part).await.is_none() {
@@ -102,6 +106,7 @@ async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<P
         .ok()
 }
 
+/// Tests whether the local replica of a group can get and apply a read index.
 async fn test(node: NodeParts, group: GroupId) -> Input {
     let request_timeout = node.gate.backend().request_timeout;
     match node.host.read_index_within(group, request_timeout).await {
@@ -110,6 +115,7 @@ async fn test(node: NodeParts, group: GroupId) -> Input {
     }
 }
 
+/// Reads the followers' progress in the groups that this node leads: in all of them, or in those with a lagging follower.
 async fn visit(node: NodeParts, scope: Scope) -> Input {
     let groups = match scope {
         Scope::All => node.events.led(),
@@ -123,7 +129,7 @@ async fn visit(node: NodeParts, scope: Scope) -> Input {
         }
     };
     if groups.is_empty() {
-        return Input::Visited(scope, Vec::new()); // the host would describe all groups
+        return Input::Visited(scope, Vec::new()); // an empty list would select all groups
     }
     let statuses = node.host.status(&groups).await;
     let led = statuses

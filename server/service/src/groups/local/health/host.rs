@@ -14,8 +14,10 @@ use tonic_health::server::HealthReporter;
 use crate::groups::condition::tell;
 use crate::groups::probe::Probe;
 
+/// Returns the state of the node's disk: whether it has failed, which writes still fit, and how fast it responds.
 pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() -> bool) -> Disk {
     let machine = host.machine();
+    // Each variant names the writes that the disk still accepts. "Room" is free space.
     let free_space = if machine.lacks_room() || !log_has_space() {
         FreeSpace::Nothing
     } else if machine.lacks_room_to_share() {
@@ -39,10 +41,12 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() 
     }
 }
 
+/// Carries out the actions of the health checks on the engine's host and the gRPC health service.
 pub(crate) struct HostDriver {
     host: Arc<Host<KvMachine>>,
     service: HealthReporter,
     free_space: Probe<()>,
+    /// The running transfers of this node's leaderships.
     transfers: JoinSet<()>,
 }
 
@@ -81,10 +85,11 @@ impl HostDriver {
 
     /// Cancels the running leadership transfers, and applies a new decision about this node's leaderships.
     ///
-    /// An empty set of successors permits any voter. It comes from a caller that does not query the health of peers.
+    /// An empty set of successors permits any voter. A caller passes it if it does not know the health of its peers.
     pub async fn shift(&mut self, shift: Shift) {
         self.transfers.shutdown().await;
         match shift {
+            // `give_way` stops asking for the leadership of any group, and `lead_again` resumes that.
             Shift::GiveWay => self.host.give_way(),
             Shift::LeadAgain => self.host.lead_again(),
             Shift::TransferLeadership(successors) => {

@@ -21,8 +21,11 @@ use crate::groups::{Backend, NodeParts};
 
 const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
+/// Collects the observations for one step. It takes the pending inputs.
 pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     let backend = node.gate.backend();
+    // A node is enrolled once the directory (the group that lists all nodes and groups) has a record of it. The enrolment is
+    // confirmed while the node has recent contact with the directory's leader.
     let enrolment = if backend.records.current_leader().is_some() {
         Enrolment::Confirmed
     } else if backend.records.is_enrolled() {
@@ -66,13 +69,16 @@ impl Lookups for NodeParts {
     }
 
     fn recorded_nodes(&self) -> BTreeSet<NodeId> {
+        // These are the directory's members, and a few other nodes.
         let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
         nodes.remove(&self.about.node);
         nodes
     }
 
-    /// Checks that the groups have replaced the former node ids of this machine (its seat).
-    /// A seat without `--join` may run without a directory.
+    /// Fails while groups still lack the replicas that this machine has lost with its previous disk.
+    ///
+    /// A seat is a machine's fixed number, under which each new disk gets a new node id. A seat without `--join` may have no
+    /// directory, and then always passes.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
         match settings.identity {
