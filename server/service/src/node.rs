@@ -178,12 +178,12 @@ impl Node {
     /// As [`Self::start`], with the further settings in `tuning`.
     pub async fn start_tuned(config: &Config, tuning: Tuning) -> Result<Self, NodeError> {
         let disk = FsDisk::new(&config.log_dir(), multiraft_logdb::Access::ReadWrite);
-        Self::assemble_here(Arc::new(disk), NodeSettings::new(config, tuning)).await
+        Self::assemble_boxed(Arc::new(disk), NodeSettings::new(config, tuning)).await
     }
 
     /// As [`Self::start`], with the log's segments on another disk.
     pub async fn start_on(disk: Arc<dyn Disk>, config: &Config) -> Result<Self, NodeError> {
-        Self::assemble_here(disk, config.into()).await
+        Self::assemble_boxed(disk, config.into()).await
     }
 
     /// Boxes the future of [`Self::assemble`], so that an edit of the command-line crate compiles quickly.
@@ -191,7 +191,7 @@ impl Node {
     /// A bare future is compiled in the crate that awaits it, together with all generic code that it reaches: here, the whole
     /// request path. The box keeps that code in this crate and at its optimisation level.
     #[inline(never)]
-    fn assemble_here(
+    fn assemble_boxed(
         disk: Arc<dyn Disk>,
         settings: NodeSettings,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
@@ -218,16 +218,17 @@ impl Node {
         let tls = certificates(config, member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
-        let clients = client_address(config, &api);
-        let transport = bind_transport(config, &member, &log, &snapshots, clients.clone()).await?;
+        let api_address = client_address(config, &api);
+        let transport =
+            bind_transport(config, &member, &log, &snapshots, api_address.clone()).await?;
         records.admit_peers(&transport);
         transport.find_peers(settings.join.clone());
-        let about = about(config, &log, &clients, &transport);
+        let about = about(config, &log, &api_address, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         events.left_to(left_groups(&log, config.node));
-        let mut waking = JoinSet::new();
-        waking.spawn_boxed(events.waking());
-        waking.spawn_boxed(forward::decline_calls(transport.tunnels()));
+        let mut waker_tasks = JoinSet::new();
+        waker_tasks.spawn_boxed(events.waking());
+        waker_tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
         let parts = Parts {
             log: log.clone(),
             transport: transport.clone(),
@@ -261,7 +262,7 @@ impl Node {
         };
         set_limits(&parts, config);
         let operations = Operations::new(parts.clone(), bucket);
-        let page = Arc::new(Metrics {
+        let metrics_page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
             registry: series::registry(&parts, &snapshots, &*disk),
             calls: Arc::default(),
@@ -269,7 +270,7 @@ impl Node {
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = listeners::serve_metrics(&settings, &page).await?;
+        let metrics = listeners::serve_metrics(&settings, &metrics_page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
@@ -278,16 +279,28 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
-        let compared = clocks::spawn(&parts, &mut background);
-        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), compared);
+        let clocks_compared = clocks::spawn(&parts, &mut background);
+        let shipping =
+            backup::Shipping::start(operations.shipper.clone().zip(closer), clocks_compared);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
-        let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
-        background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
-        listeners::open(&settings, &mut port, &mut background).await?;
-        let server = serve(&operations, health_service, page, console, port, stopped)?;
+        let mut api_listener =
+            Listener::new(api, tls, process::files_for_clients(), connection_rate);
+        background.spawn_boxed(group_ports::keep(
+            parts.clone(),
+            api_listener.extra_listeners(),
+        ));
+        listeners::open(&settings, &mut api_listener, &mut background).await?;
+        let server = serve(
+            &operations,
+            health_service,
+            metrics_page,
+            console,
+            api_listener,
+            stopped,
+        )?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {
@@ -297,7 +310,7 @@ impl Node {
             stop,
             server,
             metrics,
-            _waking: waking,
+            _waking: waker_tasks,
             background,
             shipping,
         })
@@ -438,13 +451,15 @@ fn certificates(
 
 /// Refuses an API that other machines can reach without certificates, unless `--insecure-clients` is set.
 fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
-    let asks = config
+    let requires_certificates = config
         .tls
         .as_ref()
         .is_some_and(|tls| tls.authority.is_some());
     match api.local_addr() {
         Ok(address)
-            if !asks && !config.insecure_clients && !address.ip().to_canonical().is_loopback() =>
+            if !requires_certificates
+                && !config.insecure_clients
+                && !address.ip().to_canonical().is_loopback() =>
         {
             Err(NodeError::OpenApi { address })
         }
@@ -554,7 +569,8 @@ fn about(
     transport: &TcpTransport,
 ) -> NodeInfo {
     let (raft_address, raft) = (transport.config().advertise.clone(), transport.local_addr());
-    let shown = Path::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let data_dir_path =
+        Path::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     NodeInfo {
         node: config.node,
         cluster_id: config.cluster_id,
@@ -564,7 +580,7 @@ fn about(
             _ => clients.to_string(),
         },
         raft_address: raft_address.map_or(raft.to_string(), |address| address.to_string()),
-        data_dir: shown.display().to_string(),
+        data_dir: data_dir_path.display().to_string(),
         has_tls: config.tls.is_some(),
     }
 }
@@ -604,9 +620,9 @@ async fn wait_for_groups(host: &Host<KvMachine>) {
         host.status(&[]).await;
     }
     // After a crash, a checkpoint may be minutes old. No client should read it before the log is replayed.
-    let (began, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
+    let (started_at, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
     while behind.as_ref().is_none_or(|behind| !behind.is_empty())
-        && began.elapsed() < REPLAY_TIMEOUT
+        && started_at.elapsed() < REPLAY_TIMEOUT
     {
         let groups = host.survey(&[]).await.into_iter();
         let groups = groups.filter(|group| group.unapplied > 0 && !group.is_halted);

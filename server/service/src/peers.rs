@@ -30,7 +30,7 @@ use crate::tasks::{clocks, memory};
 #[derive(Debug, PartialEq)]
 enum Request {
     /// A request for members, leases, health or client addresses, or a notice about disk space.
-    Groups(PeerRequest),
+    PeerState(PeerRequest),
     /// A request of a node that wants to enter the cluster.
     Join(Question),
     /// A request for the size and the load of each local replica.
@@ -45,17 +45,17 @@ fn decode(bytes: &[u8]) -> Request {
     let mut request = PeerRequest::decode(bytes).unwrap_or_default();
     match request.subject.take() {
         // A field other than `subject` is set.
-        _ if request != PeerRequest::default() => Request::Groups(request),
+        _ if request != PeerRequest::default() => Request::PeerState(request),
         Some(Subject::Enrol(node)) => Request::Join(Question::Enrol(node)),
         Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),
         Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
         Some(Subject::Usage(true)) => Request::Usage,
         Some(Subject::Clock(true)) => Request::Clock,
         Some(Subject::Memory(notice)) => Request::Memory(notice),
-        Some(Subject::Overview(asked)) => Request::Report(Some(About::Overview(asked))),
-        Some(Subject::Group(asked)) => Request::Report(Some(About::Group(asked))),
-        Some(Subject::Upkeep(asked)) => Request::Report(Some(About::Upkeep(asked))),
-        Some(Subject::Identities(asked)) => Request::Report(Some(About::Identities(asked))),
+        Some(Subject::Overview(query)) => Request::Report(Some(About::Overview(query))),
+        Some(Subject::Group(query)) => Request::Report(Some(About::Group(query))),
+        Some(Subject::Upkeep(query)) => Request::Report(Some(About::Upkeep(query))),
+        Some(Subject::Identities(query)) => Request::Report(Some(About::Identities(query))),
         Some(Subject::Usage(false) | Subject::Clock(false)) | None => Request::Report(None),
     }
 }
@@ -72,7 +72,7 @@ pub(crate) async fn serve(reporter: Arc<Reporter>) {
 async fn respond(reporter: Arc<Reporter>, mut inquiry: Inquiry) {
     let (operations, backend) = (&reporter.operations, reporter.node().gate.backend());
     let response = match decode(&inquiry.question) {
-        Request::Groups(request) => backend
+        Request::PeerState(request) => backend
             .respond_to_peer(inquiry.from, &request)
             .encode_to_vec(),
         Request::Join(request) => {

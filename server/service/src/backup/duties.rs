@@ -24,7 +24,8 @@ impl<V: PartialEq> Duties<V> {
     /// Returns the groups to upload. `led` has the groups that the node leads at present.
     pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
         led.retain(|group, _| {
-            version(*group).is_none_or(|now| self.versions.get(group) != Some(&now))
+            version(*group)
+                .is_none_or(|current_version| self.versions.get(group) != Some(&current_version))
         });
         led.extend(&self.led);
         led

@@ -80,7 +80,7 @@ struct Progress {
 
 impl Progress {
     /// Advances to the end of a shipment, which is one cut with its metadata.
-    fn follow(&mut self, position: Position, shipment: &Shipment) {
+    fn advance_to(&mut self, position: Position, shipment: &Shipment) {
         (self.position, self.version) = (Some(position), Some(shipment.cut.version));
         self.unproven = None;
     }
@@ -149,8 +149,8 @@ impl Feed {
     /// All members apply the same changes, so a deposed leader may go on uploading, unless a quorum recovery has begun a new
     /// timeline.
     fn may_ship(&self, cut: &Cut) -> bool {
-        let lowest = |term| Timeline::of_term(self.group.0, term);
-        cut.term() >= self.term.0 && lowest(cut.term()) == lowest(self.term.0)
+        let first_timeline = |term| Timeline::of_term(self.group.0, term);
+        cut.term() >= self.term.0 && first_timeline(cut.term()) == first_timeline(self.term.0)
     }
 
     /// Returns this group's offset within a period. It spreads the timers of all groups.
@@ -197,7 +197,7 @@ impl Feed {
             }
             let pause;
             (failures, pause) = match self.ship(shipper, Streams::Both, Interval).await {
-                Ok(Outcome::Rebased(_, taken)) => (0, BASE_PAUSE_FACTOR * taken),
+                Ok(Outcome::Rebased(_, upload_time)) => (0, BASE_PAUSE_FACTOR * upload_time),
                 Ok(_) => continue,
                 Err(_) => (failures + 1, shipper.backoff(failures + 1)),
             };
@@ -223,8 +223,8 @@ impl Feed {
             self.needs_listing.store(true, SeqCst);
             pruned
         };
-        let turn = (self.group, self.lead_time(keep.period()));
-        shipper.prune_periodically(turn, prune).await;
+        let schedule = (self.group, self.lead_time(keep.period()));
+        shipper.prune_periodically(schedule, prune).await;
     }
 
     /// Uploads the remaining changes, and a missing base only if the node is stopping. A failure is counted and logged.
@@ -272,11 +272,11 @@ impl Feed {
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let machine = shipper.node.host.machine();
-        let turn = match streams {
+        let base_guard = match streams {
             Streams::Both => Some(Arc::clone(&self.base_lock).lock_owned().await),
             Streams::Slice => None,
         };
-        let large = match streams {
+        let large_permit = match streams {
             _ if machine.bytes_now(self.group) <= LARGE_BYTES => None,
             Streams::Both => Some(acquire(&shipper.large_transfers).await),
             Streams::Slice if self.lag_and_error().0 > 2 * shipper.settings.interval => {
@@ -286,11 +286,11 @@ impl Feed {
         };
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
-        let is_current = progress.version.is_some() && progress.version == version;
+        let is_uploaded = progress.version.is_some() && progress.version == version;
         let is_idle = streams == Streams::Slice
             && !(self.needs_listing.load(SeqCst) || self.needs_base.load(SeqCst))
             && self.marks.lock().behind_since().is_none();
-        match progress.position.filter(|_| is_current) {
+        match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
                 // The claim tells the next backup heartbeat that the group's backup is complete up to now.
                 shipper.claim(position.claim(self.timeline(), now));
@@ -301,7 +301,7 @@ impl Feed {
             None => self.marks.lock().note_behind(now),
         }
         let (permits, this) = (
-            (turn, large, acquire(&shipper.uploads).await),
+            (base_guard, large_permit, acquire(&shipper.uploads).await),
             Arc::clone(self),
         );
         let round = shipper.work(move |shipper, archive| {
@@ -366,16 +366,16 @@ impl Feed {
         };
         archive.put_slice(&mut position, &shipment)?;
         shipper.retract_if_purged(archive, &shipment)?;
-        let is_due = trigger == Trigger::RequestForBase
+        let is_base_due = trigger == Trigger::RequestForBase
             || self.needs_base.load(SeqCst)
             || position.is_base_due(shipper.settings.keep, Time::now());
-        let takes_base = is_due && streams == Streams::Both;
+        let takes_base = is_base_due && streams == Streams::Both;
         if takes_base {
             position.on_base(shipment.bytes);
-        } else if is_due {
+        } else if is_base_due {
             self.base_is_due.notify_one();
         }
-        progress.follow(position, &shipment);
+        progress.advance_to(position, &shipment);
         if lacks_base {
             return Ok(Outcome::AwaitsBase);
         }
@@ -405,7 +405,7 @@ impl Feed {
             .map(|it| it.revision)
             .or(progress.unproven);
         let position = shipment.base_position();
-        progress.follow(position, shipment);
+        progress.advance_to(position, shipment);
         self.lacks_base.store(true, SeqCst);
         drop(progress);
         let outcome = self.put_base(shipper, archive, shipment);
@@ -462,11 +462,11 @@ impl Feed {
         archive: &Archive,
         shipment: &Shipment,
     ) -> Result<Outcome, Error> {
-        let (began, put) = (Instant::now(), archive.put_base(shipment));
+        let (started_at, put) = (Instant::now(), archive.put_base(shipment));
         shipper.retract_if_purged(archive, shipment)?;
         self.needs_base.store(put.is_err(), SeqCst);
         shipper.record_job_result(self.group, "the base", put.as_ref().err());
-        put.map(|()| Outcome::Rebased(shipment.cut.end().0, began.elapsed()))
+        put.map(|()| Outcome::Rebased(shipment.cut.end().0, started_at.elapsed()))
     }
 
     /// Records that the group can be restored from the bucket up to the end of this shipment.

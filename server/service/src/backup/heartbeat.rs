@@ -43,11 +43,11 @@ impl Shipper {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
         claim.complete_millis = claim.complete_millis.min(contact.0);
-        let mut known = self.known.lock();
-        if let Some(earlier) = known.claims.get_mut(&claim.group) {
+        let mut next_heartbeat = self.known.lock();
+        if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
             earlier.retract_after(Time::now());
         }
-        known.note(claim);
+        next_heartbeat.note(claim);
     }
 
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
@@ -56,8 +56,8 @@ impl Shipper {
             sleep_until_slot(interval, interval / 2).await;
             // An unchanged heartbeat is repeated every `IDLE_INTERVALS` intervals. Half an interval is subtracted, so that timer
             // jitter skips none.
-            let idle = interval / 2 * (2 * IDLE_INTERVALS - 1);
-            self.send_heartbeat(Time::now().minus(idle)).await;
+            let max_idle_age = interval / 2 * (2 * IDLE_INTERVALS - 1);
+            self.send_heartbeat(Time::now().minus(max_idle_age)).await;
         }
     }
 
@@ -68,13 +68,13 @@ impl Shipper {
         }
         let mut sent = Arc::clone(&self.sent).lock_owned().await;
         self.claim_records();
-        let is_kept = |group: u32| {
+        let is_group_backed_up = |group: u32| {
             let catalog = self.node.gate.backend().catalog();
             is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
         };
         self.known.lock().claims.retain(|group, claim| {
             claim.retract_after(Time::now());
-            is_kept(*group)
+            is_group_backed_up(*group)
         });
         let claims: Vec<Claim> = self.known.lock().claims.values().copied().collect();
         let next = Sent {

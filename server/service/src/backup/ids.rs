@@ -22,11 +22,11 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Ids {
     /// Whether the node was enrolled at its start. An empty bucket may then be a folder that is not mounted yet.
     expects_records: bool,
-    known: Mutex<Known>,
+    state: Mutex<IdState>,
 }
 
 #[derive(Default)]
-struct Known {
+struct IdState {
     /// The first unused id. `None` if the node has neither listed the bucket nor skipped any ids since its start.
     unused: Option<u32>,
     /// Whether a listing has unexpectedly found no records, and no ids have been skipped since.
@@ -37,7 +37,7 @@ impl Ids {
     pub fn new(node: &NodeParts) -> Self {
         Self {
             expects_records: node.gate.backend().records().is_enrolled(),
-            known: Mutex::default(),
+            state: Mutex::default(),
         }
     }
 
@@ -49,10 +49,10 @@ impl Ids {
         newest: Option<&Records>,
     ) -> Result<(), Error> {
         let unused = archive.unused_id(copies, newest)?;
-        let mut known = self.known.lock();
-        known.was_unexpectedly_empty |=
-            known.unused.is_none() && newest.is_none() && self.expects_records;
-        known.unused = known.unused.max(Some(unused));
+        let mut state = self.state.lock();
+        state.was_unexpectedly_empty |=
+            state.unused.is_none() && newest.is_none() && self.expects_records;
+        state.unused = state.unused.max(Some(unused));
         Ok(())
     }
 }
@@ -60,17 +60,17 @@ impl Ids {
 impl UsedIds for Shipper {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
         Box::pin(async move {
-            if self.ids.known.lock().unused.is_none() {
+            if self.ids.state.lock().unused.is_none() {
                 // A failure is counted and logged.
                 drop(timeout(LISTING_TIMEOUT, self.open()).await);
             }
-            let mut known = self.ids.known.lock();
-            let mut unused = next.max(known.unused.unwrap_or(0));
-            if std::mem::take(&mut known.was_unexpectedly_empty) || known.unused.is_none() {
+            let mut state = self.ids.state.lock();
+            let mut unused = next.max(state.unused.unwrap_or(0));
+            if std::mem::take(&mut state.was_unexpectedly_empty) || state.unused.is_none() {
                 // The bucket gives no reliable answer, so a large random number of ids is skipped.
                 unused = skip_blindly(unused);
             }
-            *known.unused.insert(unused)
+            *state.unused.insert(unused)
         })
     }
 }

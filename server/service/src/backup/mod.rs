@@ -54,7 +54,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader waits for a quorum to confirm it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Revisions are sampled this long before each full second, because operators ask to restore to full seconds.
-const SAMPLE_LEAD: Duration = Duration::from_millis(50);
+const SAMPLE_LEAD_TIME: Duration = Duration::from_millis(50);
 /// How long a stopping node may take for its final uploads.
 const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the backoff after a failed base or deletion can double.
@@ -105,7 +105,7 @@ pub(crate) struct Shipper {
     gaps: Counter,
     failures: Counter,
     /// When a failure was last logged.
-    logged: Mutex<Option<Instant>>,
+    failure_logged_at: Mutex<Option<Instant>>,
 }
 
 /// Opens the node's bucket, if it has one. No request is sent, so an outage does not prevent the node's start.
@@ -196,7 +196,7 @@ impl Shipper {
             listings: Arc::new(Semaphore::new(1)),
             gaps: Counter::default(),
             failures: Counter::default(),
-            logged: Mutex::default(),
+            failure_logged_at: Mutex::default(),
         })
     }
 
@@ -210,13 +210,13 @@ impl Shipper {
             while tasks.try_join_next().is_some() {}
             while final_uploads.try_join_next().is_some() {}
             self.follow_leadership(&mut tasks, &mut final_uploads);
-            self.remaining_hold();
+            self.remaining_deletion_delay();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
             }
             tokio::select! {
-                () = sleep_until_slot(SECOND, SAMPLE_LEAD) => {}
+                () = sleep_until_slot(SECOND, SAMPLE_LEAD_TIME) => {}
                 () = self.wake.notified() => {}
                 _ = &mut stop => break,
             }
@@ -237,11 +237,11 @@ impl Shipper {
         }
         // Changed groups go first: peers that have just stopped can leave this node more groups than it can list in time.
         let feeds = self.feeds.lock().clone().into_iter();
-        let (checks, own): (Vec<_>, Vec<_>) =
+        let (unchanged, changed): (Vec<_>, Vec<_>) =
             feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
         let mut is_complete = true;
-        for wave in [own, checks] {
-            for (_, (feed, _)) in wave {
+        for batch in [changed, unchanged] {
+            for (_, (feed, _)) in batch {
                 final_uploads.spawn_boxed(feed.end(Arc::clone(self), Trigger::Stop));
             }
             while let Some(outcome) = final_uploads.join_next().await {
@@ -259,7 +259,7 @@ impl Shipper {
     }
 
     /// Checks whether the wall clock has jumped, and returns how long deletions must still wait.
-    fn remaining_hold(&self) -> Option<Duration> {
+    fn remaining_deletion_delay(&self) -> Option<Duration> {
         self.hold
             .lock()
             .look(Time::now(), crate::groups::records::now())
@@ -277,7 +277,7 @@ impl Shipper {
                 0 => sleep_until_slot(self.settings.keep.period(), lead_time).await,
                 _ => sleep(self.backoff(failures)).await,
             }
-            while let Some(remaining) = self.remaining_hold() {
+            while let Some(remaining) = self.remaining_deletion_delay() {
                 sleep(remaining).await;
             }
             let error = prune().await.err();
@@ -380,9 +380,9 @@ impl Shipper {
 
     fn record_failure(&self, error: &Error) {
         self.failures.inc();
-        let mut logged = self.logged.lock();
-        if !matches!(error, Error::Closed) && logged.is_none_or(|at| at.elapsed() > LOG_PAUSE) {
-            *logged = Some(Instant::now());
+        let mut logged_at = self.failure_logged_at.lock();
+        if !matches!(error, Error::Closed) && logged_at.is_none_or(|at| at.elapsed() > LOG_PAUSE) {
+            *logged_at = Some(Instant::now());
             tracing::warn!(%error, "the backup has failed, and tries again");
         }
     }
@@ -394,7 +394,7 @@ impl Shipper {
         } else {
             Trigger::Request
         };
-        let (began, opened) = (Time::now(), &self.open().await);
+        let (started_at, opened) = (Time::now(), &self.open().await);
         let outcomes = request.group_ids.into_iter().map(|group_id| async move {
             let group = GroupId(group_id);
             if self.node.events.leader(group) != Some(self.node.about.node) {
@@ -420,7 +420,7 @@ impl Shipper {
             };
             // The read index has shown that no other leader had accepted a write.
             if let (Ok(_), Some(claim)) = (&shipped, self.known.lock().claims.get_mut(&group_id)) {
-                claim.complete_millis = claim.complete_millis.max(began.0);
+                claim.complete_millis = claim.complete_millis.max(started_at.0);
             }
             let (revision, error) =
                 shipped.map_or_else(|error| (0, error), |revision| (revision, String::new()));
@@ -443,10 +443,15 @@ impl Shipper {
     }
 
     pub fn status(&self) -> BackupStatus {
-        let mut all: Vec<_> = (self.feeds.lock().values().map(|it| it.0.lag_and_error())).collect();
-        all.push(self.records.lag_and_error());
-        let lag = all.iter().map(|(lag, _)| *lag).max().unwrap_or_default();
-        let failing = all
+        let mut lags_and_errors: Vec<_> =
+            (self.feeds.lock().values().map(|it| it.0.lag_and_error())).collect();
+        lags_and_errors.push(self.records.lag_and_error());
+        let lag = lags_and_errors
+            .iter()
+            .map(|(lag, _)| *lag)
+            .max()
+            .unwrap_or_default();
+        let failing = lags_and_errors
             .into_iter()
             .filter_map(|(lag, error)| Some((lag, error?)));
         let (failing_lag, error) = failing.max().unwrap_or_default();

@@ -34,10 +34,10 @@ impl Shipper {
         let catalog = self.node.gate.backend().catalog();
         let directory = catalog.cluster()?.directory_id;
         let tenant = tenant_of(catalog.group(group)?, directory);
-        let own = catalog
+        let records = catalog
             .groups()
             .filter(|it| tenant_of(it, directory) == tenant);
-        Some((directory, own.map(|it| it.group_id).collect()))
+        Some((directory, records.map(|it| it.group_id).collect()))
     }
 }
 
@@ -45,9 +45,13 @@ fn list(archive: &Archive, groups: &[u32]) -> Result<Vec<(Timeline, Range)>, Err
     let mut found = Vec::new();
     for &group in groups {
         // `pieces` lists a group's objects, and `lines` splits them by timeline.
-        for line in lines(&archive.pieces(group)?) {
-            let timeline = line[0].name.timeline;
-            found.extend(ranges(line).into_iter().map(|range| (timeline, range)));
+        for timeline_objects in lines(&archive.pieces(group)?) {
+            let timeline = timeline_objects[0].name.timeline;
+            found.extend(
+                ranges(timeline_objects)
+                    .into_iter()
+                    .map(|range| (timeline, range)),
+            );
         }
     }
     Ok(found)

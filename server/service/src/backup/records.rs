@@ -34,9 +34,9 @@ pub(super) struct RecordsFeed {
     /// The name of the newest records in the bucket. `None` if this node has not read any.
     pub newest: watch::Sender<Option<RecordsName>>,
     /// The newest records in the bucket that this node's records are known to descend from.
-    proven: Mutex<Option<RecordsName>>,
+    verified_ancestor: Mutex<Option<RecordsName>>,
     /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
-    awaited: Mutex<Option<(RecordsPosition, Instant)>>,
+    pending_upload: Mutex<Option<(RecordsPosition, Instant)>>,
     error: Mutex<Option<String>>,
     sync_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -45,8 +45,8 @@ impl RecordsFeed {
     pub fn new() -> Self {
         Self {
             newest: watch::Sender::new(None),
-            proven: Mutex::default(),
-            awaited: Mutex::new(Some((RecordsPosition::default(), Instant::now()))),
+            verified_ancestor: Mutex::default(),
+            pending_upload: Mutex::new(Some((RecordsPosition::default(), Instant::now()))),
             error: Mutex::new(Some(
                 "the node is not enrolled in a directory: run `multiraft cluster init`".to_owned(),
             )),
@@ -59,14 +59,14 @@ impl RecordsFeed {
     }
 
     /// Whether this node's records are known to descend from the newest ones in the bucket.
-    fn is_proven(&self) -> bool {
-        *self.proven.lock() == self.newest()
+    fn descends_from_newest(&self) -> bool {
+        *self.verified_ancestor.lock() == self.newest()
     }
 
     /// Returns how long the bucket has been behind, and the error of the last attempt if it failed.
     pub fn lag_and_error(&self) -> (Duration, Option<String>) {
         let lag = self
-            .awaited
+            .pending_upload
             .lock()
             .map_or(Duration::ZERO, |(_, since)| since.elapsed());
         (lag, self.error.lock().clone())
@@ -100,11 +100,11 @@ impl Shipper {
         loop {
             let mut pause = SECOND;
             let stored = self.records.newest().map(RecordsName::in_directory);
-            let is_unsure = self.records.error.lock().is_some()
-                || (self.leads_directory() && !self.records.is_proven());
+            let needs_check = self.records.error.lock().is_some()
+                || (self.leads_directory() && !self.records.descends_from_newest());
             if let Some(own) = self
                 .own_position()
-                .filter(|own| is_unsure || stored.is_none_or(|it| it < *own || it.0 > own.0))
+                .filter(|own| needs_check || stored.is_none_or(|it| it < *own || it.0 > own.0))
             {
                 // A node that does not lead sees the leader's upload up to an interval later.
                 let delay = if self.leads_directory() {
@@ -112,17 +112,17 @@ impl Shipper {
                 } else {
                     interval
                 };
-                let began = Instant::now();
+                let started_at = Instant::now();
                 self.records
-                    .awaited
+                    .pending_upload
                     .lock()
-                    .get_or_insert((own, began + delay));
+                    .get_or_insert((own, started_at + delay));
                 pause = match self.sync_records(Trigger::Interval).await {
                     Ok(()) => interval,
-                    Err(_) => pause.max(10 * began.elapsed()),
+                    Err(_) => pause.max(10 * started_at.elapsed()),
                 };
             } else if stored.is_some() {
-                *self.records.awaited.lock() = None;
+                *self.records.pending_upload.lock() = None;
             }
             sleep(pause.min(interval)).await;
         }
@@ -136,7 +136,7 @@ impl Shipper {
                 return Ok(());
             }
             self.sync_records(Trigger::Request).await?;
-            if !self.records.is_proven() {
+            if !self.records.descends_from_newest() {
                 return Ok(());
             }
             let pruning = self.work(move |_, archive| archive.thin_records(keep));
@@ -150,7 +150,7 @@ impl Shipper {
     pub(super) fn claim_records(&self) {
         let (now, own) = (Time::now(), self.own_position());
         let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.in_directory().0);
-        let newest = self.records.proven.lock().filter(is_current);
+        let newest = self.records.verified_ancestor.lock().filter(is_current);
         if let Some(name @ RecordsName { position, time }) =
             newest.filter(|_| self.leads_directory())
         {
@@ -186,7 +186,7 @@ impl Shipper {
             Ok(newest.map(|newest| {
                 this.records.newest.send_replace(Some(newest));
                 this.records
-                    .awaited
+                    .pending_upload
                     .lock()
                     .take_if(|(position, _)| *position <= newest.in_directory());
             }))
@@ -212,7 +212,7 @@ impl Shipper {
         // If the known object is still reliable, only newer ones are listed.
         let trusted = known.filter(|known| {
             matches!(trigger, Trigger::Interval | Trigger::Stop)
-                && (self.records.is_proven() || !may_upload)
+                && (self.records.descends_from_newest() || !may_upload)
                 && self.records.error.lock().is_none()
                 && !archive.has_vanished(*known)
         });
@@ -229,13 +229,14 @@ impl Shipper {
             Err(Error::Damaged { .. } | Error::NoRecords { .. }) => None,
             Err(error) => return Err(error),
         };
-        let mut is_due = trigger == Trigger::RequestForBase;
+        let mut needs_upload = trigger == Trigger::RequestForBase;
         if trusted.is_none() {
             self.ids.learn(archive, &listed, stored.as_ref())?;
             let copies = listed.iter().rev().take(RECORDS_COPIES);
             let copies =
                 copies.filter(|copy| Some(copy.name.position) == newest.map(|it| it.position));
-            is_due |= copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
+            needs_upload |=
+                copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
         }
         let timeline = match newest {
             _ if !may_upload => None,
@@ -245,12 +246,14 @@ impl Shipper {
         let Some((timeline, own)) = timeline.zip(self.own_position()) else {
             return Ok(newest);
         };
-        let proven = match newest {
-            Some(it) if !is_due && (it.timeline(), it.in_directory()) >= (timeline, own) => it,
+        let verified_ancestor = match newest {
+            Some(it) if !needs_upload && (it.timeline(), it.in_directory()) >= (timeline, own) => {
+                it
+            }
             Some(_) | None => archive.put_records_on(timeline, &self.own_records(), own.1)?,
         };
-        *self.records.proven.lock() = Some(proven);
-        Ok(Some(proven))
+        *self.records.verified_ancestor.lock() = Some(verified_ancestor);
+        Ok(Some(verified_ancestor))
     }
 
     fn own_records(&self) -> Records {

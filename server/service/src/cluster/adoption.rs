@@ -48,13 +48,13 @@ impl Agent {
     /// An empty log draws a new incarnation at each start, since it may have lost its files.
     pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
-        let nothing = GroupWrite {
+        let empty_write = GroupWrite {
             remove: true,
             ..GroupWrite::new(NO_GROUP)
         };
         let written = tokio::task::spawn_blocking(move || {
             if log.groups().is_empty() {
-                log.append_durable(&[nothing])?;
+                log.append_durable(&[empty_write])?;
             }
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(())
         });
@@ -78,16 +78,16 @@ impl Agent {
             self.log_two_histories();
             return Err(super::two_histories());
         }
-        let new = records.cluster.unwrap_or_default();
+        let new_cluster = records.cluster.unwrap_or_default();
         let is_recovery = |own: ClusterRecord| {
-            own.directory_id == new.directory_id && own.generation < new.generation
+            own.directory_id == new_cluster.directory_id && own.generation < new_cluster.generation
         };
         if self.records().cluster().is_none_or(is_recovery) {
             let saved = Arc::clone(self.records()).save(Some(records.clone())).await;
             saved.map_err(|error| {
                 Status::unavailable(format!("the enrolment cannot be stored: {error}"))
             })?;
-            tracing::info!(target: "audit", generation = new.generation, "this node is enrolled in a directory");
+            tracing::info!(target: "audit", generation = new_cluster.generation, "this node is enrolled in a directory");
         }
         self.apply_records(records);
         Ok(())
@@ -110,10 +110,10 @@ impl Agent {
                 "a node that stands in for an etcd member cannot be enrolled",
             ));
         }
-        let mut claimed = self.enrolling.lock().await;
+        let mut last_claim = self.enrolling.lock().await;
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
         if request.claim != 0 && (description.directory_id == 0 || request.wants_records) {
-            if claimed
+            if last_claim
                 .is_some_and(|(other, at)| other != request.claim && at.elapsed() < CLAIM_TIME)
             {
                 return Err(refused(format!(
@@ -121,21 +121,21 @@ impl Agent {
                     self.id()
                 )));
             }
-            *claimed = Some((request.claim, Instant::now()));
+            *last_claim = Some((request.claim, Instant::now()));
             self.persist_incarnation().await?;
         }
-        drop(claimed);
+        drop(last_claim);
         if request.wants_records {
             description.records = Some(self.records().read().since(0));
             return Ok(description);
         }
         for replica in self.node.host.status(&[]).await {
             let membership = &replica.membership;
-            let mut sighting = self.sighting(replica.group, membership);
-            sighting.incarnations = (membership.incarnations.iter())
+            let mut group_description = self.sighting(replica.group, membership);
+            group_description.incarnations = (membership.incarnations.iter())
                 .map(|(node, incarnation)| (node.get(), *incarnation))
                 .collect();
-            description.groups.push(sighting);
+            description.groups.push(group_description);
             let members = membership.members.iter();
             (description.members)
                 .extend(members.map(|(node, member)| (node.get(), member.address.to_string())));
@@ -168,11 +168,11 @@ impl Agent {
         Ok(description)
     }
 
-    /// Describes the nodes in `next`, those at the request's addresses, and all nodes that share groups with them, transitively.
+    /// Describes the nodes in `pending`, those at the request's addresses, and all nodes that share groups with them, transitively.
     /// The search does not continue through enrolled nodes.
     pub(super) async fn find_nodes(
         &self,
-        mut next: Vec<(NodeId, PeerAddress)>,
+        mut pending: Vec<(NodeId, PeerAddress)>,
         request: &AdoptRequest,
         claim: u64,
     ) -> Result<Vec<Description>, Status> {
@@ -181,7 +181,7 @@ impl Agent {
                 Status::invalid_argument(format!("{text} is no Raft address: write HOST:PORT"))
             })?;
             match self.node.transport.identify(&address).await {
-                Ok(node) => next.push((node, address)),
+                Ok(node) => pending.push((node, address)),
                 Err(multiraft_transport::Error::Duplicate(_)) if self.is_own_address(&address) => {}
                 Err(error) => return Err(refused(format!("the Raft port at {address}: {error}"))),
             }
@@ -190,19 +190,19 @@ impl Agent {
             wants_records: false,
             claim: if request.is_dry_run { 0 } else { claim },
         };
-        let (mut found, mut asked) = (Vec::new(), BTreeSet::new());
-        while !next.is_empty() {
-            let peers = next.drain(..).filter(|(node, _)| asked.insert(*node));
-            let asking: Vec<_> = peers
+        let (mut found, mut visited) = (Vec::new(), BTreeSet::new());
+        while !pending.is_empty() {
+            let peers = pending.drain(..).filter(|(node, _)| visited.insert(*node));
+            let requests: Vec<_> = peers
                 .map(|(node, address)| self.describe_peer(node, address, describe))
                 .collect();
-            for description in try_join_all(asking).await? {
+            for description in try_join_all(requests).await? {
                 let members = description.members.iter();
                 let members =
                     members.filter(|(node, _)| self.records().read().node(**node).is_none());
                 let members =
                     members.filter_map(|(node, text)| Some((NodeId::new(*node)?, address(text)?)));
-                next.extend(members.filter(|_| description.directory_id == 0));
+                pending.extend(members.filter(|_| description.directory_id == 0));
                 found.push(description);
             }
         }
@@ -287,7 +287,7 @@ impl Agent {
     /// is the host that the client has dialled.
     pub(super) fn own_address(&self, host: &str) -> Result<PeerAddress, Status> {
         let (about, events) = (&self.node.about, &self.node.events);
-        let in_groups = || {
+        let from_memberships = || {
             let mut groups = events.groups().into_iter();
             groups.find_map(|group| {
                 Some(
@@ -300,7 +300,7 @@ impl Agent {
                 )
             })
         };
-        let guessed = || {
+        let from_dialled_host = || {
             let (host, port) = (
                 host.trim_matches(['[', ']']).to_owned(),
                 address(&about.raft_address)?.port,
@@ -308,8 +308,8 @@ impl Agent {
             address(&dialable(&PeerAddress { host, port }.to_string()))
         };
         let own = address(&dialable(&about.raft_address))
-            .or_else(in_groups)
-            .or_else(guessed);
+            .or_else(from_memberships)
+            .or_else(from_dialled_host);
         own.ok_or_else(|| {
             refused("this node listens on all addresses: start it with --raft-advertise")
         })

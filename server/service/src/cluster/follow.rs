@@ -24,7 +24,7 @@ const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_
 /// The minimum time between two reports of groups. Changes within it share one write of the directory.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The smallest change of a group's size that is reported. The change must also exceed a tenth of that size.
-const SIZE_STEP: u64 = 64 << 10;
+const MIN_REPORTED_SIZE_CHANGE: u64 = 64 << 10;
 
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
@@ -52,15 +52,15 @@ impl Agent {
     }
 
     /// Sends a report, and applies the records in the response. The response's term is 0 unless the peer is the leader.
-    async fn exchange(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
+    async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
         // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
-        let limit = if report.is_urgent {
+        let time_limit = if report.is_urgent {
             8 * CURRENT
         } else {
             CURRENT
         };
-        let sent = now();
-        let mut response = timeout(limit, self.report_to(peer, report))
+        let sent_at = now();
+        let mut response = timeout(time_limit, self.report_to(peer, report))
             .await
             .ok()?
             .ok()?;
@@ -73,7 +73,7 @@ impl Agent {
         {
             self.log_two_histories();
         }
-        let contact = Contact::of(peer, &response, &self.records().read(), sent);
+        let contact = Contact::of(peer, &response, &self.records().read(), sent_at);
         match contact {
             Some(contact) => self.records().record_contact(contact),
             None => response.term = 0,
@@ -85,38 +85,49 @@ impl Agent {
     /// It asks the directory's members and a few other nodes, and then each node that they name as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
         self.records().directory()?;
-        let draw = rand::random::<u16>().into();
-        let mut asked = follow::search_targets(&self.records().read(), self.node.about.node, draw);
-        let ask = async |peer: NodeId| (peer, self.exchange(peer, self.report(true).await).await);
-        let peers = asked.iter().copied();
-        let mut asking: FuturesUnordered<_> = peers.map(ask).collect();
-        while let Some((peer, response)) = asking.next().await {
+        let random_number = rand::random::<u16>().into();
+        let mut queried =
+            follow::search_targets(&self.records().read(), self.node.about.node, random_number);
+        let query = async |peer: NodeId| {
+            (
+                peer,
+                self.exchange_report(peer, self.report(true).await).await,
+            )
+        };
+        let peers = queried.iter().copied();
+        let mut requests: FuturesUnordered<_> = peers.map(query).collect();
+        while let Some((peer, response)) = requests.next().await {
             let response = response.unwrap_or_default();
             if response.term != 0 {
                 return Some(peer);
             }
-            if let Some(named) = NodeId::new(response.leader) {
-                self.transfer_if_cut_off(peer, named);
-                asking.extend(asked.insert(named).then_some(named).map(ask));
+            if let Some(named_leader) = NodeId::new(response.leader) {
+                self.transfer_if_cut_off(peer, named_leader);
+                requests.extend(
+                    queried
+                        .insert(named_leader)
+                        .then_some(named_leader)
+                        .map(query),
+                );
             }
         }
         None
     }
 
-    /// Transfers leaderships to `peer` if this node is cut off from `named`, the directory's leader, which `peer` still reaches.
+    /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
     ///
-    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `named` nor ask the
+    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `directory_leader` nor ask the
     /// directory to replace it.
-    fn transfer_if_cut_off(&self, peer: NodeId, named: NodeId) {
+    fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
-            && !events.connected().contains(&named);
-        if !is_cut_off || peer == named || [peer, named].contains(&me) {
+            && !events.connected().contains(&directory_leader);
+        if !is_cut_off || peer == directory_leader || [peer, directory_leader].contains(&me) {
             return;
         }
         for group in events.led() {
             let voters = events.replica(group).map(|it| it.0.configuration().voters);
-            if voters.is_some_and(|it| it.contains(&peer) && it.contains(&named)) {
+            if voters.is_some_and(|it| it.contains(&peer) && it.contains(&directory_leader)) {
                 self.node.host.transfer_leadership(group, peer);
             }
         }
@@ -144,11 +155,11 @@ impl Agent {
             };
             searches.clear();
             pause = SEARCH_PAUSES[0];
-            let leads = |response: ReportResponse| response.term != 0;
+            let is_from_leader = |response: ReportResponse| response.term != 0;
             while self
-                .exchange(leader, self.report(false).await)
+                .exchange_report(leader, self.report(false).await)
                 .await
-                .is_some_and(leads)
+                .is_some_and(is_from_leader)
             {}
         }
     }
@@ -157,21 +168,22 @@ impl Agent {
     /// Once in each `UNFIT_PERIOD` it adds the voters that make no progress ("unfit"), and the sizes of the groups that this node
     /// leads.
     pub(super) async fn send_updates(self: Arc<Self>) {
-        let (mut reported, mut reported_to, mut due) = (HashMap::new(), None, Instant::now());
+        let (mut reported_sizes, mut reported_to, mut next_periodic_at) =
+            (HashMap::new(), None, Instant::now());
         loop {
-            drop(tokio::time::timeout_at(due, self.outbox.1.notified()).await);
+            drop(tokio::time::timeout_at(next_periodic_at, self.outbox.1.notified()).await);
             sleep(MIN_REPORT_INTERVAL).await;
             let groups = std::mem::take(&mut *self.outbox.0.lock());
-            let is_due = due <= Instant::now();
-            if is_due {
-                due = Instant::now() + follow::UNFIT_PERIOD;
+            let is_periodic = next_periodic_at <= Instant::now();
+            if is_periodic {
+                next_periodic_at = Instant::now() + follow::UNFIT_PERIOD;
             }
             let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;
             };
             // If a recovery of the directory has lost this node's enrolment, the leader ignores its reports.
             // The node enrols again.
-            if is_due
+            if is_periodic
                 && self.records().read().node(self.id()).is_none()
                 && let Ok(address) = self.own_address("")
             {
@@ -181,12 +193,12 @@ impl Agent {
                 );
             }
             if reported_to.replace((leader, term)) != Some((leader, term)) {
-                reported.clear();
+                reported_sizes.clear();
             }
-            let (group_bytes, unfit) = if is_due {
+            let (group_bytes, unfit) = if is_periodic {
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.decide(|steward| steward.unfit_voters());
-                (self.changed_sizes(&reported), unfit)
+                (self.changed_sizes(&reported_sizes), unfit)
             } else {
                 (HashMap::new(), Vec::new())
             };
@@ -198,8 +210,8 @@ impl Agent {
                 unfit,
                 ..follow::with_updates(self.report(true).await, groups)
             };
-            if self.exchange(leader, report).await.is_some() {
-                reported.extend(group_bytes);
+            if self.exchange_report(leader, report).await.is_some() {
+                reported_sizes.extend(group_bytes);
             }
         }
     }
@@ -211,7 +223,7 @@ impl Agent {
         let sizes = sizes.map(|group| (group.0, machine.bytes_now(group)));
         let has_changed = |(group, bytes): &(u32, u64)| {
             let known = reported.get(group).copied().unwrap_or(0);
-            bytes.abs_diff(known) > SIZE_STEP.max(known / 10)
+            bytes.abs_diff(known) > MIN_REPORTED_SIZE_CHANGE.max(known / 10)
         };
         sizes.filter(has_changed).collect()
     }

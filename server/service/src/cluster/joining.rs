@@ -53,7 +53,7 @@ pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
 /// Sends a request to all these addresses, and returns the first successful response.
 /// Among failures, a permanent refusal takes precedence.
 async fn ask(
-    own: &Config,
+    transport_config: &Config,
     addresses: &[PeerAddress],
     question: Question,
 ) -> Result<JoinAnswer, Status> {
@@ -64,7 +64,7 @@ async fn ask(
     let ask = async |address: &PeerAddress| {
         let response = timeout(
             RESPONSE_TIMEOUT,
-            inquire_at(own.clone(), address, &question),
+            inquire_at(transport_config.clone(), address, &question),
         )
         .await;
         let response = response.unwrap_or(Err(Error::Silent)).map_err(|error| {
@@ -74,7 +74,7 @@ async fn ask(
                 }
                 // This refusal is not permanent: a node that has lost power counts as connected for some seconds.
                 // An address with the same port may be this node's own.
-                Error::Duplicate(node) if address.port != own.port => (
+                Error::Duplicate(node) if address.port != transport_config.port => (
                     Code::Aborted,
                     format!(
                         "the node id {node} is in use by a running node: choose another --node"
@@ -93,9 +93,9 @@ async fn ask(
             )),
         }
     };
-    let mut asking: FuturesUnordered<_> = addresses.iter().map(ask).collect();
+    let mut requests: FuturesUnordered<_> = addresses.iter().map(ask).collect();
     let mut failures = Vec::new();
-    while let Some(response) = asking.next().await {
+    while let Some(response) = requests.next().await {
         match response {
             Ok(response) => return Ok(response),
             Err(status) if status.code() == Code::AlreadyExists => return Err(status),
@@ -119,7 +119,7 @@ pub(crate) async fn id_for_seat(own: &Config, settings: &NodeSettings) -> Result
 }
 
 /// Returns the local IP address that routes to a peer. No packet is sent.
-fn own_host(peer: &PeerAddress) -> Option<String> {
+fn local_ip_towards(peer: &PeerAddress) -> Option<String> {
     ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
         let socket = UdpSocket::bind(any).ok()?;
         socket.connect((peer.host.as_str(), peer.port)).ok()?;
@@ -141,7 +141,8 @@ impl Agent {
             &contacts(self.node.gate.settings()).await,
         );
         let peers = addresses.clone();
-        let host = tokio::task::spawn_blocking(move || peers.iter().find_map(own_host)).await;
+        let host =
+            tokio::task::spawn_blocking(move || peers.iter().find_map(local_ip_towards)).await;
         let address = self.own_address(&host.ok().flatten().unwrap_or_default())?;
         if !self.node.events.is_empty() {
             return ask(own, addresses, Question::Adopt(address.to_string()))
@@ -157,7 +158,7 @@ impl Agent {
 
     /// Retries until the node is enrolled, by its own request or by an adoption.
     pub(super) async fn join(&self) {
-        let asking = async {
+        let attempts = async {
             for attempt in 0.. {
                 if let Err(status) = self.try_to_join().await
                     && attempt % ATTEMPTS_PER_WARNING == 0
@@ -173,7 +174,7 @@ impl Agent {
         tokio::select! {
             biased;
             () = self.until(|| !self.is_joining()) => {}
-            () = asking => {}
+            () = attempts => {}
         }
     }
 
@@ -188,12 +189,12 @@ impl Agent {
         match question {
             Question::Enrol(node) => {
                 // The incarnation of an id never changes, so the local copy of the records suffices to refuse the id.
-                let known = self
+                let recorded_incarnation = self
                     .records()
                     .read()
                     .node(node.node_id)
-                    .map(|known| known.incarnation);
-                if known.is_some_and(|known| known != node.incarnation) {
+                    .map(|record| record.incarnation);
+                if recorded_incarnation.is_some_and(|recorded| recorded != node.incarnation) {
                     return Err(Status::already_exists(multiraft_server_cluster::reused_id(
                         node.node_id,
                     )));

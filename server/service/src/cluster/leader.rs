@@ -80,7 +80,7 @@ impl Agent {
                             Err(status) = leader.run_rounds() => {
                                 tracing::info!(cause = status.message(), "this node stops leading the directory");
                             }
-                            () = leader.keep_notifying() => {}
+                            () = leader.keep_comparing_records() => {}
                         }
                     }
                     Err(status) => {
@@ -114,34 +114,34 @@ impl Leader {
     /// Returns the inputs of a step.
     /// Callers take the view before they lock `core`, because a later copy of the records could seem to be ahead of the log.
     fn view(&self) -> Result<View, Status> {
-        let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
             mandate: self.agent.led_directory(),
             copy: self.agent.cluster()?,
             now: now(),
-            millis: u64::try_from(since.as_millis()).unwrap_or(u64::MAX),
+            millis: u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX),
         })
     }
 
     /// Returns the term. Fails if this node knows that it no longer leads.
-    fn check(&self) -> Result<Term, Status> {
+    fn check_leadership(&self) -> Result<Term, Status> {
         self.view().and_then(|view| self.core.lock().check(&view))
     }
 
     /// As [`Self::confirm_leadership`], but requests a read index only if the process was paused, and so may have been deposed.
     async fn confirm_if_paused(&self) -> Result<Term, Status> {
         if self.core.lock().was_paused(now()) {
-            return self.confirm().await;
+            return self.confirm_leadership().await;
         }
-        self.check()
+        self.check_leadership()
     }
 
     /// Confirms the leadership with a read index, and returns the term.
-    async fn confirm(&self) -> Result<Term, Status> {
+    async fn confirm_leadership(&self) -> Result<Term, Status> {
         let host = &self.agent.node.host;
         let confirmed = host.read_index_within(self.group, READ_TIMEOUT).await;
         confirmed.map_err(|_| no_leader())?;
-        self.check()
+        self.check_leadership()
     }
 
     /// Runs planning rounds until the leadership ends, and returns the cause.
@@ -198,13 +198,13 @@ impl Leader {
 
     /// Runs [`Self::compare_records`] for these nodes concurrently, each with a timeout.
     async fn notify(&self, nodes: Vec<NodeId>) {
-        let compare = |node| timeout(COMPARE_INTERVALS[1], self.compare(node));
-        join_all(nodes.into_iter().map(compare)).await;
+        let compare_records = |node| timeout(COMPARE_INTERVALS[1], self.compare_records(node));
+        join_all(nodes.into_iter().map(compare_records)).await;
     }
 
     /// Compares a node's copy of the records with the local one. Newer records are applied here, and a node that is behind gets
     /// all records. That is also how an adopted node learns that it is enrolled.
-    async fn compare(&self, node: NodeId) -> Result<(), Status> {
+    async fn compare_records(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
         let response = match agent.report_to(node, agent.report(true).await).await {
             Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
@@ -220,7 +220,7 @@ impl Leader {
     }
 
     /// Periodically compares records with the nodes that send no reports. Never returns.
-    async fn keep_notifying(&self) {
+    async fn keep_comparing_records(&self) {
         loop {
             let (nodes, interval) = self.core.lock().next_comparison(self.agent.node.about.node);
             self.notify(nodes).await;
@@ -231,7 +231,7 @@ impl Leader {
     /// Carries out an order, and returns its outcome.
     pub async fn execute(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Without this read index, a deposed leader would respond from stale records.
-        self.confirm().await?;
+        self.confirm_leadership().await?;
         if leading::needs_reports(&order) {
             self.await_reports().await;
         }
@@ -273,7 +273,7 @@ impl Leader {
 
     /// Waits for the first reports of new nodes. A new leader waits for those of all nodes.
     async fn await_reports(&self) {
-        while self.check().is_ok() && self.core.lock().directory().awaits_reports() {
+        while self.check_leadership().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -289,13 +289,13 @@ impl Leader {
         let records = self.agent.records();
         for group in &mut changed.groups {
             let id = GroupId(group.group_id);
-            let is_over = || {
+            let has_ended = || {
                 matches!(
                     leading::completion(&records.read(), order, id),
                     Ok(Completion::Done(_)) | Err(_)
                 )
             };
-            drop(timeout(FENCE_TIMEOUT, self.agent.until(is_over)).await);
+            drop(timeout(FENCE_TIMEOUT, self.agent.until(has_ended)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
                 Completion::Unlogged(record) => {
@@ -316,10 +316,10 @@ impl Leader {
         let mut changed = self.decide(order).await?;
         self.round_requested.notify_one();
         self.await_fences(order, &mut changed).await?;
-        let (cluster, began) = (self.core.lock().directory().cluster(), Instant::now());
+        let (cluster, started_at) = (self.core.lock().directory().cluster(), Instant::now());
         let behind = loop {
-            let (up, behind) = self.core.lock().directory().behind(&cluster);
-            if up == 0 || began.elapsed() > PROPAGATION_TIMEOUT {
+            let (lagging_up_count, behind) = self.core.lock().directory().behind(&cluster);
+            if lagging_up_count == 0 || started_at.elapsed() > PROPAGATION_TIMEOUT {
                 break behind;
             }
             sleep(POLL_INTERVAL).await;
@@ -339,9 +339,9 @@ impl Leader {
         let records = self.agent.records();
         for name in names {
             let find = || records.read().find(name).cloned();
-            let has_begun = || !find().is_ok_and(|group| group.state() == State::Creating);
+            let has_started = || !find().is_ok_and(|group| group.state() == State::Creating);
             // Groups are started in parallel, so the first wait is the long one.
-            let waited = timeout(CREATION_TIMEOUT, self.agent.until(has_begun)).await;
+            let waited = timeout(CREATION_TIMEOUT, self.agent.until(has_started)).await;
             let group = find()?;
             waited.map_err(|_| {
                 Status::deadline_exceeded(format!(
@@ -363,8 +363,8 @@ impl Leader {
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
-            let silent = leading::nodes_to_compare(self.core.lock().directory(), own);
-            drop(timeout(PROPAGATION_TIMEOUT, self.notify(silent)).await);
+            let unreported_nodes = leading::nodes_to_compare(self.core.lock().directory(), own);
+            drop(timeout(PROPAGATION_TIMEOUT, self.notify(unreported_nodes)).await);
             self.await_reports().await;
             self.agent.await_records(&found).await;
         }

@@ -25,7 +25,7 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 use self::silence::Monitored;
 
 /// How long a peer may take to accept a tunnel.
-const DIAL_TIME: Duration = Duration::from_secs(2);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The time without received data after which the control lane pings a peer that has open calls. The other lanes ping twice in an
@@ -34,7 +34,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
 const PING_ELECTIONS: u32 = 5;
 /// The receive window of [`Lane::Control`]. `h2` derives from it how many small responses may be unread: one for each 512 bytes.
-const WINDOW_BYTES: u32 = 32 << 20;
+const CONTROL_WINDOW_BYTES: u32 = 32 << 20;
 
 /// The receive window of one stream on [`Lane::Streams`]. That connection's own window is the largest that HTTP/2 has.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
@@ -60,7 +60,7 @@ pub(crate) enum Lane {
     Control,
 }
 
-type Key = (NodeId, Lane);
+type PeerLane = (NodeId, Lane);
 
 /// Why a forwarded call has no response.
 pub(crate) enum CallFailure {
@@ -77,7 +77,7 @@ pub(crate) enum CallFailure {
 pub(crate) struct Links {
     transport: Arc<TcpTransport>,
     election_time: Duration,
-    by_peer: Arc<Mutex<BTreeMap<Key, SharedLink>>>,
+    by_peer: Arc<Mutex<BTreeMap<PeerLane, SharedLink>>>,
 }
 
 /// The connection of one lane to one peer, which all calls on that lane share.
@@ -111,7 +111,7 @@ impl Connection {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
             biased;
-            called = self.call(request) => called.map_err(|_| CallFailure::NotSent),
+            outcome = self.call(request) => outcome.map_err(|_| CallFailure::NotSent),
             _ = is_down.wait_for(|is_down| *is_down) => Err(CallFailure::Overdue),
         }
     }
@@ -136,11 +136,11 @@ impl Service<Request<tonic::body::Body>> for Channel {
             *request.uri_mut() =
                 uri.map_err(|_| Status::internal("the path of a call is malformed"))?;
             let key = (peer, Lane::Control);
-            let called = match links.open(key, links.link(key), &address).await {
+            let outcome = match links.open(key, links.link(key), &address).await {
                 Some(connection) => connection.call(request.map(Body::new)).await,
                 None => Err(CallFailure::NotSent),
             };
-            called.map_err(|_| Status::unavailable(format!("node {peer} does not answer")))
+            outcome.map_err(|_| Status::unavailable(format!("node {peer} does not answer")))
         })
     }
 }
@@ -174,12 +174,12 @@ impl Links {
         let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));
         for (&key, shared) in lanes.filter(|(_, shared)| *shared.is_down.borrow()) {
             is_down = true;
-            let is_due = shared.link.try_lock().is_ok_and(|link| match &*link {
+            let needs_dial = shared.link.try_lock().is_ok_and(|link| match &*link {
                 Link::Unused => true,
                 Link::Open(sender) => sender.is_closed(),
                 Link::Failed(at) => at.elapsed() >= DIAL_PAUSE,
             });
-            if is_due {
+            if needs_dial {
                 let (links, shared, address) = (self.clone(), shared.clone(), address.clone());
                 tokio::spawn(async move { links.open(key, shared, &address).await });
             }
@@ -190,7 +190,7 @@ impl Links {
     /// Returns a tunnel for a forwarded call. It does not wait for a peer that counts as down.
     pub async fn connect(
         &self,
-        key: Key,
+        key: PeerLane,
         address: &PeerAddress,
     ) -> Result<Connection, CallFailure> {
         let shared = self.link(key);
@@ -206,18 +206,18 @@ impl Links {
             .ok_or(CallFailure::Overdue)
     }
 
-    fn link(&self, key: Key) -> SharedLink {
+    fn link(&self, key: PeerLane) -> SharedLink {
         self.by_peer.lock().entry(key).or_default().clone()
     }
 
     /// Returns the open connection, or dials a new one. Returns `None` if the dial fails, or another has just failed.
     async fn open(
         &self,
-        key @ (peer, lane): Key,
+        key @ (peer, lane): PeerLane,
         shared: SharedLink,
         address: &PeerAddress,
     ) -> Option<Connection> {
-        let (SharedLink { link, is_down }, asked) = (shared, Instant::now());
+        let (SharedLink { link, is_down }, requested_at) = (shared, Instant::now());
         let mut link = link.lock_owned().await;
         match &*link {
             Link::Open(sender) if !sender.is_closed() => {
@@ -227,7 +227,7 @@ impl Links {
                 });
             }
             Link::Failed(at)
-                if *at > asked || (lane != Lane::Control && at.elapsed() < DIAL_PAUSE) =>
+                if *at > requested_at || (lane != Lane::Control && at.elapsed() < DIAL_PAUSE) =>
             {
                 return None;
             }
@@ -262,11 +262,11 @@ impl Links {
     /// Opens a tunnel, and starts HTTP/2 on it with the settings of its lane.
     async fn dial(
         &self,
-        (peer, lane): Key,
+        (peer, lane): PeerLane,
         address: &PeerAddress,
         is_down: watch::Sender<bool>,
     ) -> Result<SendRequest<Body>, StdError> {
-        let stream = self.transport.tunnel(peer, address, DIAL_TIME).await?;
+        let stream = self.transport.tunnel(peer, address, DIAL_TIMEOUT).await?;
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -281,7 +281,7 @@ impl Links {
             Lane::Control => {
                 builder
                     .keep_alive_interval(PING_INTERVAL)
-                    .initial_connection_window_size(WINDOW_BYTES);
+                    .initial_connection_window_size(CONTROL_WINDOW_BYTES);
                 return handshake(&builder, stream).await;
             }
         };

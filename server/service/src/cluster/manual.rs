@@ -71,11 +71,14 @@ impl Agent {
         group: GroupId,
         membership: &Membership,
     ) -> Result<(), Status> {
-        let sighting = self.sighting(group, membership);
+        let group_description = self.sighting(group, membership);
         let is_recorded = (self.records().read().group(group.0))
-            .is_some_and(|record| same_group(record, &sighting));
+            .is_some_and(|record| same_group(record, &group_description));
         if !is_recorded && self.records().current_leader().is_some() {
-            match self.submit_briefly(Order::Register(sighting)).await {
+            match self
+                .submit_best_effort(Order::Register(group_description))
+                .await
+            {
                 Ok(()) => {}
                 Err(status) if status.code() == Code::AlreadyExists => return Err(status),
                 Err(error) => tracing::warn!(%group, %error, "the new group gets its record later"),
@@ -102,8 +105,8 @@ impl Agent {
     ) -> Result<(), Status> {
         self.node.gate.barrier(group, false).await?;
         let membership = self.node.events.membership(group).unwrap_or_default();
-        let sighting = self.sighting(group, &membership);
-        self.submit(Order::Register(sighting)).await?;
+        let group_description = self.sighting(group, &membership);
+        self.submit(Order::Register(group_description)).await?;
         let group = group.to_string();
         let request = UpdateGroupRequest { group, ..request };
         self.submit(Order::UpdateGroup(request)).await.map(drop)
@@ -137,7 +140,7 @@ impl Agent {
         let role = |membership: &Membership| role_of(membership, self.node.about.node);
         match self.node.events.membership(group) {
             None => self.check_not_joining()?,
-            Some(present) if self.node.events.is_ready(group) && role(&present) == role(wanted) => {
+            Some(current) if self.node.events.is_ready(group) && role(&current) == role(wanted) => {
                 return Ok(());
             }
             // The replica lacks its state or the wanted role, so the join changes the group.
@@ -188,13 +191,13 @@ impl Agent {
             is_immediate: true,
             is_forced: true,
         };
-        if let Err(error) = self.submit_briefly(Order::DeleteGroup(request)).await {
+        if let Err(error) = self.submit_best_effort(Order::DeleteGroup(request)).await {
             tracing::warn!(%group, %error, "the group may keep its record: run `multiraft group delete --force`");
         }
     }
 
     /// Submits an order, and waits for at most [`BEST_EFFORT_TIMEOUT`].
-    async fn submit_briefly(&self, order: Order) -> Result<(), Status> {
+    async fn submit_best_effort(&self, order: Order) -> Result<(), Status> {
         let outcome = timeout(BEST_EFFORT_TIMEOUT, self.submit(order)).await;
         outcome.map_err(|_| no_leader())?.map(drop)
     }

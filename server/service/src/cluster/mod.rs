@@ -72,7 +72,7 @@ pub(crate) struct Agent {
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
     /// The start time and the result of the last read barrier in [`Self::confirm`].
-    confirmed: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
+    last_confirmation: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
@@ -85,8 +85,8 @@ fn not_enrolled() -> Status {
     let mut status = Status::failed_precondition(
         "this node is not enrolled in a directory: run `multiraft cluster init`, or start the node with --join",
     );
-    let mark = MetadataValue::from_static("1");
-    status.metadata_mut().insert(NOT_ENROLLED, mark);
+    let marker_value = MetadataValue::from_static("1");
+    status.metadata_mut().insert(NOT_ENROLLED, marker_value);
     status
 }
 
@@ -110,7 +110,7 @@ impl Agent {
             leading: Mutex::default(),
             outbox: Default::default(),
             new_replicas: Notify::new(),
-            confirmed: tokio::sync::Mutex::default(),
+            last_confirmation: tokio::sync::Mutex::default(),
             exporting: tokio::sync::Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
@@ -203,7 +203,7 @@ impl Agent {
     /// Sends an order to the directory's leader. Returns when the local copy contains the result.
     pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
-        let (order, began) = (SubmitRequest { order: Some(order) }, Instant::now());
+        let (order, started_at) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
             let submitted = match self.records().current_leader() {
                 Some(contact) => self.submit_to(contact.leader, order.clone()).await,
@@ -211,7 +211,7 @@ impl Agent {
             };
             match submitted {
                 Err(status) if status.code() == Code::Unavailable => {
-                    if began.elapsed() > LEADER_TIMEOUT {
+                    if started_at.elapsed() > LEADER_TIMEOUT {
                         return Err(status);
                     }
                     sleep(RETRY_PAUSE).await;
@@ -219,10 +219,13 @@ impl Agent {
                 submitted => break submitted?,
             }
         };
-        let named = outcome.changed.as_ref().and_then(|changed| changed.cluster);
-        let named = position(&named.unwrap_or_default());
-        let has_it = || self.cluster().is_ok_and(|own| position(&own) >= named);
-        timeout(READ_TIMEOUT, self.until(has_it)).await.map_err(|_| {
+        let result_position = outcome.changed.as_ref().and_then(|changed| changed.cluster);
+        let result_position = position(&result_position.unwrap_or_default());
+        let has_result = || {
+            self.cluster()
+                .is_ok_and(|own| position(&own) >= result_position)
+        };
+        timeout(READ_TIMEOUT, self.until(has_result)).await.map_err(|_| {
             Status::unavailable("the directory has done it, but this node has not received the records yet: try again")
         })?;
         Ok(outcome)
@@ -241,14 +244,17 @@ impl Agent {
     /// Waits until the local copy has every change that was acknowledged before the call.
     /// Concurrent callers share one read barrier.
     pub async fn confirm(&self) -> Result<(), Status> {
-        let asked = Instant::now();
-        let mut last = self.confirmed.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(began, _)| *began > asked) {
+        let called_at = Instant::now();
+        let mut last_barrier = self.last_confirmation.lock().await;
+        if let Some((_, result)) = last_barrier
+            .as_ref()
+            .filter(|(started_at, _)| *started_at > called_at)
+        {
             return result.clone();
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let result = self.read(Order::Barrier(SurveyRequest {})).await.map(drop);
-        *last = Some((began, result.clone()));
+        *last_barrier = Some((started_at, result.clone()));
         result
     }
 

@@ -38,7 +38,7 @@ const KEPT_SUFFIX: &str = "-kept.db";
 type FirstSeen = BTreeMap<PathBuf, Instant>;
 
 impl Agent {
-    fn exports(&self) -> PathBuf {
+    fn export_dir(&self) -> PathBuf {
         Path::new(&self.node.about.data_dir).join("outcasts")
     }
 
@@ -49,7 +49,7 @@ impl Agent {
         if status.member_role == Some(MemberRole::Witness) {
             return Ok(());
         }
-        let (machine, dir) = (Arc::clone(host.machine()), self.exports());
+        let (machine, dir) = (Arc::clone(host.machine()), self.export_dir());
         let expires = host.supervision().is_outcast(group)
             && status.failure != Some(Withdrawal::Conflict.error());
         let (suffix, until) = if expires {
@@ -66,7 +66,7 @@ impl Agent {
             }
             // etcd's format takes up to twice the size of the keys.
             let bytes = 2 * machine.bytes_now(group) + 1;
-            let Ok(_claim) = machine.account().claim(Priority::Optional, bytes) else {
+            let Ok(_reserved_space) = machine.account().claim(Priority::Optional, bytes) else {
                 // The operator may use `store salvage` instead, which reads only the last checkpoint.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
@@ -87,12 +87,12 @@ impl Agent {
         let host = &self.node.host;
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            let waiting = host.supervision().unexported();
-            exported.retain(|group| waiting.binary_search(group).is_ok());
-            failed.retain(|group| waiting.binary_search(group).is_ok());
+            let unexported = host.supervision().unexported();
+            exported.retain(|group| unexported.binary_search(group).is_ok());
+            failed.retain(|group| unexported.binary_search(group).is_ok());
             // The replicas apply their last entries meanwhile.
             tokio::time::sleep(EXPORT_PERIOD).await;
-            for group in waiting {
+            for group in unexported {
                 if exported.remove(&group) {
                     continue; // its shard discards it at the next tick
                 }
@@ -115,8 +115,8 @@ impl Agent {
     pub(super) async fn expire_exports(self: Arc<Self>) {
         let mut first_seen = FirstSeen::new();
         loop {
-            let (agent, known) = (Arc::clone(&self), first_seen.clone());
-            match spawn_blocking(move || agent.delete_expired(&known)).await {
+            let (agent, previously_seen) = (Arc::clone(&self), first_seen.clone());
+            match spawn_blocking(move || agent.delete_expired(&previously_seen)).await {
                 Ok(Ok(remaining)) => first_seen = remaining,
                 Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(%error, "the exports of outcasts are not deleted");
@@ -128,15 +128,18 @@ impl Agent {
     }
 
     /// Deletes the files that have expired. Returns the others, each with the time at which it was first seen.
-    fn delete_expired(&self, known: &FirstSeen) -> io::Result<FirstSeen> {
+    fn delete_expired(&self, previously_seen: &FirstSeen) -> io::Result<FirstSeen> {
         let mut remaining = FirstSeen::new();
-        for file in fs::read_dir(self.exports())? {
+        for file in fs::read_dir(self.export_dir())? {
             let file = file?;
             let (path, name) = (
                 file.path(),
                 file.file_name().into_string().unwrap_or_default(),
             );
-            let since = known.get(&path).copied().unwrap_or_else(Instant::now);
+            let since = previously_seen
+                .get(&path)
+                .copied()
+                .unwrap_or_else(Instant::now);
             let age = if name.ends_with(KEPT_SUFFIX) {
                 Duration::ZERO
             } else {

@@ -87,8 +87,8 @@ impl Peer for Agent {
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportResponse>, Status> {
         let report = request.into_inner();
-        let copy = report.copy.unwrap_or_default();
-        if self.cluster()?.directory_id != copy.directory_id {
+        let senders_copy = report.copy.unwrap_or_default();
+        if self.cluster()?.directory_id != senders_copy.directory_id {
             return Err(Status::failed_precondition(
                 "the node belongs to another directory",
             ));
@@ -99,11 +99,12 @@ impl Peer for Agent {
             None => 0,
         };
         let records = self.records();
-        let own = records
+        let leader_by_local_replica = records
             .directory()
             .and_then(|group| self.node.events.leader(group));
-        let leader = own.or(records.current_leader().map(|contact| contact.leader));
-        let response = follow::response(&records.read(), &copy, leader, term);
+        let leader =
+            leader_by_local_replica.or(records.current_leader().map(|contact| contact.leader));
+        let response = follow::response(&records.read(), &senders_copy, leader, term);
         Ok(Response::new(response))
     }
 

@@ -27,12 +27,12 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 impl Agent {
     /// Fails if the directory refuses the recovery of a group's quorum. A directory without a leader refuses nothing.
     pub async fn check_recovery(&self, group: GroupId, survivors: Vec<u32>) -> Result<(), Status> {
-        let (mut asked, began) = (Sighting::default(), Instant::now());
-        (asked.group_id, asked.nodes) = (group.0, survivors);
+        let (mut proposal, started_at) = (Sighting::default(), Instant::now());
+        (proposal.group_id, proposal.nodes) = (group.0, survivors);
         while record_of(&self.records().read(), group, self.node.about.node).is_some()
-            && let Some(status) = self.objection(&asked).await
+            && let Some(status) = self.reason_to_refuse(&proposal).await
         {
-            if began.elapsed() > REFUSAL_TIME {
+            if started_at.elapsed() > REFUSAL_TIME {
                 return Err(status);
             }
             sleep(RETRY_PAUSE).await;
@@ -44,16 +44,20 @@ impl Agent {
     ///
     /// The recovery is also refused if only this node cannot reach the directory's leader.
     /// This node may then merely be cut off from the group's majority too.
-    async fn objection(&self, asked: &Sighting) -> Option<Status> {
-        let status = self.read(Order::CheckRecovery(asked.clone())).await.err()?;
+    async fn reason_to_refuse(&self, proposal: &Sighting) -> Option<Status> {
+        let status = self
+            .read(Order::CheckRecovery(proposal.clone()))
+            .await
+            .err()?;
         if status.code() != Code::Unavailable {
             return (status.code() == Code::FailedPrecondition).then_some(status);
         }
         let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
         let others = nodes.iter().filter(|node| node.node_id != self.id());
-        let copies = join_all(others.map(|node| timeout(PROBE_TIME, self.copy_of(node, 0)))).await;
-        let mut copies = copies.into_iter().flatten().flatten();
-        copies.any(|copy| copy.hears_leader).then(|| {
+        let descriptions =
+            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, 0)))).await;
+        let mut descriptions = descriptions.into_iter().flatten().flatten();
+        descriptions.any(|description| description.hears_leader).then(|| {
             refused("other nodes hear the directory's leader, and this node does not: repair the network")
         })
     }
@@ -81,8 +85,10 @@ impl Agent {
         );
         let (records, survivors) = loop {
             match recovery.next()? {
-                Next::Claim(node) => recovery.on_copy(&node, self.copy_of(&node, claim).await),
-                Next::Probe(node) => recovery.on_copy(&node, self.copy_of(&node, 0).await),
+                Next::Claim(node) => {
+                    recovery.on_copy(&node, self.fetch_records(&node, claim).await);
+                }
+                Next::Probe(node) => recovery.on_copy(&node, self.fetch_records(&node, 0).await),
                 // The new directory is created ("founded") from these records.
                 Next::Found(records, survivors) => break (records, survivors),
             }
@@ -114,7 +120,7 @@ impl Agent {
     /// Requests a node's copy of the records. A nonzero `claim` also reserves the node for this recovery.
     ///
     /// Returns `None` if the node does not respond, or runs with another data directory than its record names.
-    async fn copy_of(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
+    async fn fetch_records(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
         let request = DescribeRequest {
             wants_records: true,
             claim,

@@ -27,7 +27,7 @@ use crate::groups::records::now;
 /// The period grows if a scan would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two scans, as a multiple of the time that a scan takes.
-const SCAN_SHARE: u32 = 500;
+const SCAN_PAUSE_FACTOR: u32 = 500;
 
 impl Replicas for Agent {
     fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
@@ -98,8 +98,8 @@ impl Agent {
 
     /// Starts a task for each group that differs from its record. Never returns.
     pub(super) async fn steward(self: Arc<Self>) {
-        let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
-        let (mut changes, mut seen, mut next_scan) =
+        let (mut tasks, mut groups_with_task) = (JoinSet::new(), BTreeSet::new());
+        let (mut changes, mut last_seen_position, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
         changes.mark_changed();
         loop {
@@ -107,9 +107,9 @@ impl Agent {
             let groups = tokio::select! {
                 Some(ended) = tasks.join_next() => {
                     // The group's record may have changed since the task last read it.
-                    Vec::from_iter(ended.ok().filter(|group| busy.remove(group)))
+                    Vec::from_iter(ended.ok().filter(|group| groups_with_task.remove(group)))
                 }
-                _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut seen),
+                _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut last_seen_position),
                 () = sleep_until(next_scan) => {
                     is_scan = true;
                     self.node.events.groups()
@@ -120,18 +120,19 @@ impl Agent {
                     continue;
                 }
             };
-            let began = Instant::now();
+            let started_at = Instant::now();
             for group in groups {
-                if !busy.contains(&group)
+                if !groups_with_task.contains(&group)
                     && let Some(task) = self.decide(|steward| Task::new(steward, group))
                 {
-                    busy.insert(group);
+                    groups_with_task.insert(group);
                     tasks.spawn(Arc::clone(&self).reconcile(group, task));
                 }
             }
             if is_scan {
-                next_scan =
-                    began + (SCAN_SHARE * began.elapsed()).clamp(SCAN_PERIOD, 10 * SCAN_PERIOD);
+                next_scan = started_at
+                    + (SCAN_PAUSE_FACTOR * started_at.elapsed())
+                        .clamp(SCAN_PERIOD, 10 * SCAN_PERIOD);
             }
         }
     }
@@ -139,7 +140,7 @@ impl Agent {
     /// Runs the steward's actions for one group, until the group agrees with its record.
     async fn reconcile(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.decide(|steward| task.next(steward, now())) {
-            if let Err(error) = self.act(group, &mut task, action).await {
+            if let Err(error) = self.run_action(group, &mut task, action).await {
                 tracing::debug!(%group, ?task, error, "a step for a group is repeated");
             }
             sleep(task.pause()).await;
@@ -147,7 +148,7 @@ impl Agent {
         group
     }
 
-    async fn act(
+    async fn run_action(
         &self,
         group: GroupId,
         task: &mut Task,
@@ -166,8 +167,9 @@ impl Agent {
         }
         match action {
             Action::Wait | Action::Confirm => {}
-            Action::Bootstrap(founders) => {
-                host.bootstrap(group, convert::founding(founders)).await?;
+            Action::Bootstrap(initial_members) => {
+                host.bootstrap(group, convert::founding(initial_members))
+                    .await?;
             }
             Action::Join(membership) => timeout(JOIN_TIME, host.join(group, membership)).await??,
             Action::Propose(command) => {

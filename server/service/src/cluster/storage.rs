@@ -28,9 +28,9 @@ const FENCE: &str = "fence";
 const CLUSTER: &str = "cluster";
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of revisions between two compactions. The directory's history is never read.
-const COMPACTION_STEP: i64 = 256;
+const REVISIONS_PER_COMPACTION: i64 = 256;
 
-fn failed(error: impl std::fmt::Display) -> Status {
+fn storage_error(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!(
         "multiraft: the directory could not be written or read: {error}"
     ))
@@ -44,7 +44,7 @@ fn put(key: impl Into<Bytes>, record: &impl Message) -> PutRequest {
     }
 }
 
-fn puts(records: &Records) -> Vec<PutRequest> {
+fn puts_for_records(records: &Records) -> Vec<PutRequest> {
     let nodes = records.nodes.iter();
     let nodes = nodes.map(|node| put(format!("node/{:010}", node.node_id), node));
     let groups = records.groups.iter();
@@ -72,21 +72,24 @@ impl Storage {
             group,
             fence: 0,
         };
-        storage.host.machine().load(group).map_err(failed)?;
+        storage.host.machine().load(group).map_err(storage_error)?;
         match storage.propose(Request::Put(put(FENCE, &()))).await? {
             Response::Put(response) => storage.fence = response.header.unwrap_or_default().revision,
-            _ => return Err(failed("the outcome is unknown")),
+            _ => return Err(storage_error("the outcome is unknown")),
         }
         Ok(storage)
     }
 
     async fn propose(&self, request: Request) -> Result<Response, Status> {
-        let command = encode_command(request).map_err(failed)?;
+        let command = encode_command(request).map_err(storage_error)?;
         let outcome = self
             .host
             .propose_within(self.group, command, PROPOSAL_TIMEOUT)
             .await;
-        outcome.map_err(failed)?.result.map_err(failed)
+        outcome
+            .map_err(storage_error)?
+            .result
+            .map_err(storage_error)
     }
 
     /// Reads all records. A new directory has no record of the cluster yet.
@@ -99,17 +102,22 @@ impl Storage {
         };
         let read = tokio::task::spawn_blocking(move || host.machine().range(group, &all));
         let mut records = Records::default();
-        for row in read.await.map_err(failed)?.map_err(failed)?.kvs {
+        for row in read
+            .await
+            .map_err(storage_error)?
+            .map_err(storage_error)?
+            .kvs
+        {
             if row.key.starts_with(b"node/") {
                 records
                     .nodes
-                    .push(Message::decode(row.value).map_err(failed)?);
+                    .push(Message::decode(row.value).map_err(storage_error)?);
             } else if row.key.starts_with(b"group/") {
                 records
                     .groups
-                    .push(Message::decode(row.value).map_err(failed)?);
+                    .push(Message::decode(row.value).map_err(storage_error)?);
             } else if row.key == CLUSTER {
-                records.cluster = Some(Message::decode(row.value).map_err(failed)?);
+                records.cluster = Some(Message::decode(row.value).map_err(storage_error)?);
             }
         }
         Ok(records)
@@ -127,14 +135,14 @@ impl Storage {
                 target_union: Some(TargetUnion::ModRevision(self.fence)),
                 ..Compare::default()
             }],
-            success: puts(batch).into_iter().map(operation).collect(),
+            success: puts_for_records(batch).into_iter().map(operation).collect(),
             failure: Vec::new(),
         };
         let revision = match self.propose(Request::Txn(txn)).await? {
             Response::Txn(txn) if txn.succeeded => txn.header.unwrap_or_default().revision,
-            _ => return Err(failed("its leader has changed")),
+            _ => return Err(storage_error("its leader has changed")),
         };
-        if revision % COMPACTION_STEP == 0 {
+        if revision % REVISIONS_PER_COMPACTION == 0 {
             let physical = false;
             let compaction = Request::Compact(CompactionRequest { revision, physical });
             drop(self.propose(compaction).await); // the next compaction covers a failed one

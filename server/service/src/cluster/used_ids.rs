@@ -16,7 +16,7 @@ use crate::groups::{Backend, NodeParts};
 
 /// How many ids are skipped if no bucket shows which are in use.
 /// The number is random, because the directory may also have skipped ids before the rollback.
-const BLIND_SKIP: Range<u32> = 100_000..1_100_000;
+const RANDOM_SKIP_RANGE: Range<u32> = 100_000..1_100_000;
 
 /// A source, independent of the node's disk, of the ids that the directory has assigned.
 pub(crate) trait UsedIds: Send + Sync {
@@ -26,7 +26,7 @@ pub(crate) trait UsedIds: Send + Sync {
 
 /// Returns `next` plus a large random number. The directory is unlikely to have reached that id before a rollback.
 pub(crate) fn skip_blindly(next: u32) -> u32 {
-    next.saturating_add(rand::random_range(BLIND_SKIP))
+    next.saturating_add(rand::random_range(RANDOM_SKIP_RANGE))
 }
 
 /// Skips ids once in each process, for a node without a bucket. Any start may be a start on an earlier copy of the disk.
@@ -52,11 +52,11 @@ pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
 impl Agent {
     /// Returns a request that raises the next group id, if `order` may assign an id and ids must be skipped first.
     pub(super) async fn skip_before(&self, order: &Order) -> Option<Order> {
-        let takes_id = matches!(
+        let assigns_id = matches!(
             order,
             Order::CreateGroups(_) | Order::ReplaceGroup(_) | Order::RestoreGroup(_)
         );
-        let source = self.used_ids.clone().filter(|_| takes_id)?;
+        let source = self.used_ids.clone().filter(|_| assigns_id)?;
         let next = self.records().cluster()?.next_group_id;
         let least_group_id = source.first_unused(next).await;
         (least_group_id > next).then(|| {

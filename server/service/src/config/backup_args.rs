@@ -13,8 +13,8 @@ use super::values::parse_duration;
 use super::{ConfigError, file};
 
 const HEADING: &str = "Backup";
-const INTERVAL: &str = "20s";
-const KEEP: &str = "7d";
+const DEFAULT_INTERVAL: &str = "20s";
+const DEFAULT_KEEP: &str = "7d";
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The settings of a node's backup.
@@ -29,8 +29,8 @@ pub struct BackupSettings {
 impl BackupSettings {
     /// Returns the default settings for this bucket.
     pub fn new(access: Access) -> Self {
-        let [interval, keep] =
-            [INTERVAL, KEEP].map(|text| parse_duration(text).expect("the defaults are durations"));
+        let [interval, keep] = [DEFAULT_INTERVAL, DEFAULT_KEEP]
+            .map(|text| parse_duration(text).expect("the defaults are durations"));
         Self {
             access,
             interval,
@@ -60,8 +60,8 @@ pub struct AccessArgs {
 impl AccessArgs {
     /// Fills in the settings that the flags lack from a configuration file of `serve`.
     pub fn or_from(self, path: &Path) -> Result<Self, ConfigError> {
-        let table = with_all_flags(Command::new("multiraft serve"));
-        let mut fields = file::read(path, &table.get_arguments().collect::<Vec<_>>())?;
+        let command = with_all_flags(Command::new("multiraft serve"));
+        let mut fields = file::read(path, &command.get_arguments().collect::<Vec<_>>())?;
         let mut field = |name: &str| fields.remove(name)?.pop();
         let switch = parse_switch(&field("backup-instance-credentials").unwrap_or_default());
         let switch = switch.map_err(|problem| {
@@ -78,17 +78,17 @@ impl AccessArgs {
 
     /// Returns the location and the key file of the bucket, or `None` if no bucket is configured.
     pub fn access(self) -> Result<Option<Access>, ConfigError> {
-        let wrong = |problem: &str| ConfigError::Flags(problem.to_owned());
+        let flag_error = |problem: &str| ConfigError::Flags(problem.to_owned());
         match (self.url.filter(|url| !url.is_empty()), self.backup_key_file) {
             (None, None) => Ok(None),
-            (None, Some(_)) => Err(wrong("--backup-key-file needs --backup-url")),
-            (Some(_), None) => Err(wrong(
+            (None, Some(_)) => Err(flag_error("--backup-key-file needs --backup-url")),
+            (Some(_), None) => Err(flag_error(
                 "--backup-url needs --backup-key-file: `multiraft backup keygen` makes one",
             )),
             (Some(url), Some(key_file)) => Ok(Some(Access {
                 location: url
                     .parse()
-                    .map_err(|problem| wrong(&format!("--backup-url: {problem}")))?,
+                    .map_err(|problem| flag_error(&format!("--backup-url: {problem}")))?,
                 key_file,
                 allows_instance_credentials: self.backup_instance_credentials,
             })),
@@ -101,13 +101,13 @@ pub(super) struct BackupArgs {
     #[command(flatten)]
     access: AccessArgs,
     /// The time between two uploads of a group that changes.
-    #[arg(long, env = "MULTIRAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration, default_value = INTERVAL,
+    #[arg(long, env = "MULTIRAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration, default_value = DEFAULT_INTERVAL,
         help_heading = HEADING)]
     backup_interval: Duration,
     /// The time for which each point can be restored.
     ///
     /// Give all nodes the same time, because each one deletes the old objects of the groups that it leads.
-    #[arg(long, env = "MULTIRAFT_BACKUP_KEEP", value_name = "TIME", value_parser = parse_duration, default_value = KEEP,
+    #[arg(long, env = "MULTIRAFT_BACKUP_KEEP", value_name = "TIME", value_parser = parse_duration, default_value = DEFAULT_KEEP,
         help_heading = HEADING)]
     backup_keep: Duration,
 }

@@ -31,30 +31,33 @@ pub(super) fn read<'a>(
     let message = descriptor_pool()
         .get_message_by_name(&MultiRaftConfig::full_name())
         .expect("the pool holds all generated messages");
-    let letters = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
+    let normalise = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
     let mut fields = BTreeMap::new();
     for (field, value) in parse_object(path, &text)? {
-        let (path, wanted) = (path.to_owned(), letters(&field));
+        let (path, wanted) = (path.to_owned(), normalise(&field));
         let mut named = flags
             .iter()
             .filter_map(|flag| Some((flag.get_long()?, *flag)));
-        let Some((name, flag)) = named.find(|(name, _)| letters(name) == wanted) else {
+        let Some((name, flag)) = named.find(|(name, _)| normalise(name) == wanted) else {
             return Err(ConfigError::UnknownField { path, field });
         };
-        let known = message
+        let proto_field = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
         // A duration can be written as for its flag, which allows more than proto3 does.
-        let is_for_flag = word(value.clone()).is_some_and(|word| accepts(flag, &word));
-        let known = known.filter(|known| !(is_for_flag && known.kind().as_message().is_some()));
-        let values = match (known, value) {
+        let is_flag_syntax = scalar_text(value.clone()).is_some_and(|word| accepts(flag, &word));
+        let proto_field = proto_field
+            .filter(|proto_field| !(is_flag_syntax && proto_field.kind().as_message().is_some()));
+        let values = match (proto_field, value) {
             (_, Value::Null) => continue,
-            (Some(known), value) => match of_message(&path, &known, &field, value)? {
-                Some(value) => Some(vec![value]),
-                None => continue,
-            },
-            (None, Value::Array(values)) => values.into_iter().map(word).collect(),
-            (None, value) => word(value).map(|word| vec![word]),
+            (Some(proto_field), value) => {
+                match message_field_to_flag_value(&path, &proto_field, &field, value)? {
+                    Some(value) => Some(vec![value]),
+                    None => continue,
+                }
+            }
+            (None, Value::Array(values)) => values.into_iter().map(scalar_text).collect(),
+            (None, value) => scalar_text(value).map(|word| vec![word]),
         };
         let Some(values) = values else {
             return Err(ConfigError::Nested { path, field });
@@ -67,7 +70,7 @@ pub(super) fn read<'a>(
 }
 
 /// Returns a string, a number or a boolean as the text of a flag's value.
-fn word(value: Value) -> Option<String> {
+fn scalar_text(value: Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text),
         Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
@@ -95,14 +98,14 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 /// Parses the file. It is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
 fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigError> {
     let path_buf = || path.to_owned();
-    let is_named = |format| {
+    let has_extension = |format| {
         path.extension()
             .is_some_and(|end| end.eq_ignore_ascii_case(format))
     };
     // An empty file of unknown format may be JSON that was cut off.
     let is_json = text.trim_start().starts_with('{')
-        || is_named("json")
-        || (text.trim().is_empty() && !is_named("toml"));
+        || has_extension("json")
+        || (text.trim().is_empty() && !has_extension("toml"));
     let value = if is_json {
         serde_json::from_str(text)
     } else {
@@ -124,21 +127,19 @@ fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigErr
 }
 
 /// Converts a field of `MultiRaftConfig` to the value of its flag. Returns `None` if the field is not set.
-fn of_message(
+fn message_field_to_flag_value(
     path: &Path,
     field: &FieldDescriptor,
     name: &str,
     value: Value,
 ) -> Result<Option<String>, ConfigError> {
-    let one = Value::Object(Map::from_iter([(name.to_owned(), value)]));
-    let message =
-        DynamicMessage::deserialize(field.parent_message().clone(), one).map_err(|source| {
-            ConfigError::Field {
-                path: path.to_owned(),
-                field: name.to_owned(),
-                source,
-                expected: expected(field),
-            }
+    let single_field = Value::Object(Map::from_iter([(name.to_owned(), value)]));
+    let message = DynamicMessage::deserialize(field.parent_message().clone(), single_field)
+        .map_err(|source| ConfigError::Field {
+            path: path.to_owned(),
+            field: name.to_owned(),
+            source,
+            expected: expected(field),
         })?;
     let file: MultiRaftConfig = message
         .transcode_to()

@@ -69,11 +69,11 @@ impl<T: Copy> Quota<T> {
     /// Returns the limit of a group. `name` is called only if an override selects its group by name.
     pub fn of(&self, group: GroupId, name: impl FnOnce() -> Option<String>) -> T {
         let name = std::cell::LazyCell::new(name);
-        let own = self.own.iter().rfind(|(named, _)| match named {
+        let matching_override = self.own.iter().rfind(|(named, _)| match named {
             GroupRef::Id(id) => *id == group,
             GroupRef::Name(wanted) => name.as_ref() == Some(wanted),
         });
-        own.map_or(self.all, |(_, quota)| *quota)
+        matching_override.map_or(self.all, |(_, quota)| *quota)
     }
 }
 

@@ -64,13 +64,13 @@ fn level(name: &str) -> Option<LevelFilter> {
 ///
 /// That filter treats an unknown word as the only target to log, so a misspelt level would turn the log off.
 fn directives(text: &str) -> Result<String, String> {
-    let no_level =
+    let unknown_level_error =
         |word: &str| format!("`{word}` is no level: write error, warn, info, debug, trace or off");
     let is_known = |target: &str| {
         let name = target.split_once("::").map_or(target, |(name, _)| name);
         TARGETS.contains(&&*name.replace('-', "_"))
     };
-    let (mut all, mut has_effect) = (Vec::new(), false);
+    let (mut parsed, mut has_effect) = (Vec::new(), false);
     for word in text
         .split(',')
         .map(str::trim)
@@ -83,19 +83,19 @@ fn directives(text: &str) -> Result<String, String> {
             (None, Some((target, name))) => {
                 let level = match name {
                     "" => LevelFilter::TRACE,
-                    _ => level(name).ok_or_else(|| no_level(name))?,
+                    _ => level(name).ok_or_else(|| unknown_level_error(name))?,
                 };
                 let target = target.trim().replace('-', "_");
                 (format!("{target}={level}"), is_known(&target))
             }
         };
-        all.push(directive);
+        parsed.push(directive);
         has_effect |= is_effective;
     }
-    match &all[..] {
+    match &parsed[..] {
         [] => Ok(LevelFilter::INFO.to_string()),
-        _ if has_effect => Ok(all.join(",")),
-        [word] if !word.contains('=') => Err(no_level(text.trim())),
+        _ if has_effect => Ok(parsed.join(",")),
+        [word] if !word.contains('=') => Err(unknown_level_error(text.trim())),
         _ => Err("no part of the program has that name, so nothing would be logged: add a level, as in info,multiraft_engine=debug".to_owned()),
     }
 }

@@ -46,9 +46,9 @@ impl MemoryShares {
     pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
         // The default is half of the machine's memory, or 4 GiB if that is unknown.
-        let of_machine = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
-        let total = settings.memory.unwrap_or_else(of_machine).max(MIN_BYTES);
-        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let default_total = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
+        let total = settings.memory.unwrap_or_else(default_total).max(MIN_BYTES);
+        let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let limit = machine_bytes.unwrap_or(u64::MAX);
         // A smaller buffer refuses requests, so by default the buffers get all memory that is not in use.
         // A response takes twice its size while it is encoded.
@@ -60,12 +60,14 @@ impl MemoryShares {
         let is_given = |flag| settings.given_budgets.contains(&flag);
         // A buffer whose flag was not set gets its share of the memory, up to its default size.
         let buffer = |flag, bytes: u64, share: u64| match bytes {
-            DEFAULT_BUFFER_BYTES if !is_given(flag) => size(share.clamp(MIN_BUFFER_BYTES, bytes)),
-            _ => size(bytes),
+            DEFAULT_BUFFER_BYTES if !is_given(flag) => {
+                to_usize(share.clamp(MIN_BUFFER_BYTES, bytes))
+            }
+            _ => to_usize(bytes),
         };
         let limits = config.limits;
         let calls = if limits.calls == ClientLimits::default().calls && !is_given("max-calls") {
-            limits.calls.min(size(limit / MEMORY_PER_CALL))
+            limits.calls.min(to_usize(limit / MEMORY_PER_CALL))
         } else {
             limits.calls
         };
@@ -74,15 +76,16 @@ impl MemoryShares {
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
         let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
-        let is_lowered = settings.memory.is_none() && answer_bytes < limits.answer_bytes;
-        let (large_response, large_deposit) = if is_lowered {
+        let is_response_budget_lowered =
+            settings.memory.is_none() && answer_bytes < limits.answer_bytes;
+        let (large_response, large_deposit) = if is_response_budget_lowered {
             let max = DEFAULT_BUFFER_BYTES * 3 / 4;
             // A range over many small keys takes memory in proportion to their index.
-            let left = unused.saturating_sub(index_bytes);
+            let free_for_range = unused.saturating_sub(index_bytes);
             // The response may take two fifths of the rest, which is four fifths while it is encoded.
-            (size(max.min(left / 5 * 2)), answer_bytes / 2)
+            (to_usize(max.min(free_for_range / 5 * 2)), answer_bytes / 2)
         } else if has_spare {
-            (size(spare.min(MAX_RESPONSE_BYTES)), 0)
+            (to_usize(spare.min(MAX_RESPONSE_BYTES)), 0)
         } else {
             (0, 0)
         };
@@ -90,8 +93,8 @@ impl MemoryShares {
             large_response,
             large_deposit,
             machine: total / 2,
-            entry_cache: size((total / 512).clamp(2 << 20, 64 << 20)),
-            applying: size((total / 32).min(64 << 20)),
+            entry_cache: to_usize((total / 512).clamp(2 << 20, 64 << 20)),
+            applying: to_usize((total / 32).min(64 << 20)),
             proposals: buffer("queue-size", config.queue_bytes, for_responses / 2),
             clients: ClientLimits {
                 request_bytes: buffer(

@@ -478,7 +478,7 @@ impl Config {
         if self.default_group == GroupId(0) {
             return Err(ConfigError::DefaultGroupZero);
         }
-        for (flag, empty) in [
+        for (flag, is_empty) in [
             ("--api-host", self.api_host.is_empty()),
             ("--raft-host", self.raft_host.is_empty()),
             ("--data-dir", self.data_dir.as_os_str().is_empty()),
@@ -487,7 +487,7 @@ impl Config {
                 self.group_domains.iter().any(String::is_empty),
             ),
         ] {
-            if empty {
+            if is_empty {
                 return Err(ConfigError::Empty { flag });
             }
         }

@@ -19,7 +19,7 @@ use super::spelling::{parse_switch, with_usual_spellings};
 use super::{Config, ConfigError, PeerIdentity, Tuning, file};
 
 /// The settings that SIGHUP reloads.
-const RELOADED: [&str; 12] = [
+const RELOADABLE: [&str; 12] = [
     "log-level",
     "operator",
     "writer",
@@ -49,12 +49,12 @@ pub struct Settings {
     pub logging: LoggingArgs,
     /// Fields of the file that a flag or the environment overrides.
     pub overridden: Vec<String>,
-    rows: Vec<Row>,
+    rows: Vec<Setting>,
 }
 
 /// One setting: its flag, its values, and their source.
 #[derive(Debug)]
-struct Row {
+struct Setting {
     flag: Arg,
     values: Vec<OsString>,
     source: Source,
@@ -79,7 +79,7 @@ pub(super) fn with_all_flags(command: Command) -> Command {
 
 /// Returns a `--node` flag with the value of `--seat` (a machine's fixed number), as a provisional id. The node finds its real id
 /// when it starts.
-fn node_of_seat(rows: &[Row]) -> Result<Option<OsString>, ConfigError> {
+fn node_of_seat(rows: &[Setting]) -> Result<Option<OsString>, ConfigError> {
     let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
     match (value("seat"), value("node")) {
         (Some(_), Some(_)) => Err(ConfigError::Flags(
@@ -119,9 +119,9 @@ impl FromArgMatches for Given {
 impl Given {
     /// Reads the file, and merges and validates all settings. An error names the first invalid one.
     pub fn load(&self) -> Result<Settings, ConfigError> {
-        let table = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
-        let table = with_usual_spellings(table);
-        let flags: Vec<_> = table
+        let command = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
+        let command = with_usual_spellings(command);
+        let flags: Vec<_> = command
             .get_arguments()
             .filter(|flag| flag.get_id() != "config")
             .collect();
@@ -136,9 +136,13 @@ impl Given {
             self.row(flag, in_file)
         });
         let mut rows: Vec<_> = rows.collect();
-        let parsed = table
+        let parsed = command
             .mut_args(|flag| flag.env(None))
-            .try_get_matches_from(rows.iter().flat_map(Row::words).chain(node_of_seat(&rows)?));
+            .try_get_matches_from(
+                rows.iter()
+                    .flat_map(Setting::to_arguments)
+                    .chain(node_of_seat(&rows)?),
+            );
         let (args, cluster, backup) = parsed
             .and_then(|matches| {
                 Ok((
@@ -191,7 +195,7 @@ impl Given {
     }
 
     /// Returns a setting from the first source that has it.
-    fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Row {
+    fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Setting {
         let id = flag.get_id().as_str();
         let given = self.0.get_raw(id).into_iter().flatten();
         let given: Vec<_> = given.map(OsStr::to_owned).collect();
@@ -203,7 +207,7 @@ impl Given {
             (_, Some(values)) => (Source::File, values.into_iter().map(Into::into).collect()),
             (_, None) => (Source::Default, given),
         };
-        Row {
+        Setting {
             flag: flag.clone(),
             values: values
                 .into_iter()
@@ -230,7 +234,7 @@ fn canonical(flag: &Arg, value: OsString) -> OsString {
 }
 
 /// Rejects an advertised URL whose scheme contradicts the port's TLS settings. The node would advertise the other scheme.
-fn check_schemes(rows: &[Row], config: &Config) -> Result<(), ConfigError> {
+fn check_schemes(rows: &[Setting], config: &Config) -> Result<(), ConfigError> {
     let has_peer_tls = matches!(config.peers, PeerIdentity::Certificates(_));
     for (flag, has_tls) in [
         ("api-advertise", config.tls.is_some()),
@@ -257,14 +261,14 @@ fn check_schemes(rows: &[Row], config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-impl Row {
+impl Setting {
     fn name(&self) -> &str {
         self.flag.get_long().expect("all settings are flags")
     }
 
     /// Returns the setting as command-line arguments.
-    fn words(&self) -> Vec<OsString> {
-        let word = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
+    fn to_arguments(&self) -> Vec<OsString> {
+        let argument = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
             Some("false") => None,
             Some("true") => Some(format!("--{}", self.name()).into()),
             Some(_) | None => Some(
@@ -277,10 +281,10 @@ impl Row {
             Source::Default => Vec::new(),
             // An empty list of operators must not restore the default. It becomes an empty value, which validation rejects.
             _ if self.values.is_empty() && !self.flag.get_default_values().is_empty() => {
-                word(&OsString::new()).into_iter().collect()
+                argument(&OsString::new()).into_iter().collect()
             }
             Source::Flag | Source::Environment | Source::File => {
-                self.values.iter().filter_map(word).collect()
+                self.values.iter().filter_map(argument).collect()
             }
         }
     }
@@ -307,7 +311,7 @@ impl Settings {
     #[doc(hidden)]
     pub fn files(&self) -> impl Iterator<Item = (&str, &Path)> {
         let is_file =
-            |row: &&Row| matches!(row.flag.get_value_names(), Some([name]) if name == "FILE");
+            |row: &&Setting| matches!(row.flag.get_value_names(), Some([name]) if name == "FILE");
         let rows = self.rows.iter().filter(is_file);
         rows.flat_map(|row| row.values.iter().map(|path| (row.name(), Path::new(path))))
     }
@@ -321,7 +325,7 @@ impl Settings {
             .filter(|(old, new)| old.values != new.values);
         changed
             .map(|(old, _)| old.name())
-            .filter(|name| !RELOADED.contains(name))
+            .filter(|name| !RELOADABLE.contains(name))
             .collect()
     }
 }
@@ -348,7 +352,7 @@ impl fmt::Display for Settings {
             write!(
                 f,
                 "\n{line:<48} # {source}{}",
-                if RELOADED.contains(&name) { " *" } else { "" }
+                if RELOADABLE.contains(&name) { " *" } else { "" }
             )?;
         }
         Ok(())

@@ -15,12 +15,12 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 /// Makes a command and its subcommands accept these spellings.
 pub fn with_usual_spellings(command: Command) -> Command {
     command
-        .mut_args(relax)
+        .mut_args(accept_usual_spellings)
         .mut_subcommands(with_usual_spellings)
 }
 
 /// Makes one flag accept these spellings.
-fn relax(flag: Arg) -> Arg {
+fn accept_usual_spellings(flag: Arg) -> Arg {
     if matches!(flag.get_action(), ArgAction::SetTrue) {
         return flag
             .num_args(0..=1)
@@ -34,15 +34,15 @@ fn relax(flag: Arg) -> Arg {
         _ => flag,
     };
     // The parsers of all other types trim by themselves.
-    let kind = flag.get_value_parser().type_id();
+    let value_type = flag.get_value_parser().type_id();
     let is_list = flag.get_value_delimiter().is_some();
-    if kind == TypeId::of::<String>() {
+    if value_type == TypeId::of::<String>() {
         if is_list {
             trimmed::<String>(flag)
         } else {
             flag
         }
-    } else if kind == TypeId::of::<u32>() && is_list {
+    } else if value_type == TypeId::of::<u32>() && is_list {
         trimmed::<u32>(flag)
     } else {
         flag.ignore_case(true)
@@ -75,13 +75,13 @@ fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
         .requires(Resettable::Reset)
         .conflicts_with(Resettable::Reset);
     let name = flag.get_long().map(|name| format!("--{name}="));
-    let word: OsString = [name.unwrap_or_default().as_ref(), value]
+    let argument: OsString = [name.unwrap_or_default().as_ref(), value]
         .into_iter()
         .collect();
     Command::new("multiraft")
         .no_binary_name(true)
         .arg(alone)
-        .try_get_matches_from([word])
+        .try_get_matches_from([argument])
 }
 
 fn trimmed<T: Clone + Send + Sync + 'static>(flag: Arg) -> Arg {

@@ -26,10 +26,10 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
     if text == "0" || text.eq_ignore_ascii_case("off") {
         return Ok(Duration::ZERO);
     }
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
+    let mut remaining = text.strip_prefix('+').unwrap_or(text);
     let mut seconds = 0.0;
     loop {
-        let (number, tail) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
+        let (number, tail) = split_while(remaining, |c| c.is_ascii_digit() || c == '.');
         let (unit, tail) = split_while(tail, char::is_alphabetic);
         let number: f64 = number
             .parse()
@@ -37,8 +37,8 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
         let (_, factor) = (UNITS.iter().find(|(name, _)| *name == unit))
             .ok_or("the unit must be ns, us, ms, s, m, h or d, as in 5s or 1h30m")?;
         seconds += number * factor;
-        rest = tail;
-        if rest.is_empty() {
+        remaining = tail;
+        if remaining.is_empty() {
             return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // capped, so no clock overflows
         }
     }
@@ -46,8 +46,8 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
 
 /// Splits off the leading characters that match. The remainder is returned without its leading spaces.
 fn split_while(text: &str, matches: impl Fn(char) -> bool) -> (&str, &str) {
-    let (head, rest) = text.split_at(text.find(|c| !matches(c)).unwrap_or(text.len()));
-    (head, rest.trim_start())
+    let (head, remaining) = text.split_at(text.find(|c| !matches(c)).unwrap_or(text.len()));
+    (head, remaining.trim_start())
 }
 
 /// Parses a positive duration in Go's syntax, such as `500ms`, `0.5s` or `1h30m`.

@@ -171,14 +171,14 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     if directory.is_some_and(|directory| directory.survey.leader != 0) {
         return None;
     }
-    let (all, up) = (
+    let (node_count, up) = (
         nodes.len(),
         nodes.iter().filter(|node| !is_down(node)).count(),
     );
     let cause = format!(
-        "It reaches {up} of {all} nodes, itself included. The others may be serving without it: open the console of one of them before you change anything."
+        "It reaches {up} of {node_count} nodes, itself included. The others may be serving without it: open the console of one of them before you change anything."
     );
-    (2 * up <= all).then(|| {
+    (2 * up <= node_count).then(|| {
         problem(
             Health::NoLeader,
             "This node may be the one that is cut off".to_owned(),
@@ -203,11 +203,11 @@ pub(super) fn of_cluster(
         .iter()
         .filter_map(|node| Some(about(node.node_id, of_node(node, nodes, directory)?)))
         .collect();
-    let live = nodes.iter().filter(|node| node.silence.is_empty());
-    problems.extend(live.clone().flat_map(conflict::of_node));
-    problems.extend(live.clone().filter_map(clock::of_node));
-    problems.extend(live.clone().filter_map(memory::of_node));
-    problems.extend(live.flat_map(|node| serving::of_node(node, nodes)));
+    let responding = nodes.iter().filter(|node| node.silence.is_empty());
+    problems.extend(responding.clone().flat_map(conflict::of_node));
+    problems.extend(responding.clone().filter_map(clock::of_node));
+    problems.extend(responding.clone().filter_map(memory::of_node));
+    problems.extend(responding.flat_map(|node| serving::of_node(node, nodes)));
     // The groups' states are newer than `full`, so both must agree.
     let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);
     for (health, effect) in [
@@ -226,26 +226,26 @@ pub(super) fn of_cluster(
         if health == Health::Degraded && nodes.iter().any(is_down) {
             continue;
         }
-        let these = groups
+        let group_ids = groups
             .iter()
             .filter(|group| group.1 == health && !is_full(group))
             .map(|group| group.0);
-        let count = these.clone().count();
+        let count = group_ids.clone().count();
         let cause = if count > MAX_LISTED {
             format!("{effect} It is one of {count} such groups.")
         } else {
             effect.to_owned()
         };
         let mut disks = nodes.iter().filter_map(|node| node.log);
-        let may_be_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
+        let may_be_low_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
         let title = |id| {
             let name = name(id).unwrap_or_default();
-            if may_be_disk {
+            if may_be_low_disk {
                 return label(id, &name) + " is near its quota, or has no disk space";
             }
             title(id, &name, health)
         };
-        problems.extend(these.take(MAX_LISTED).map(|group_id| Problem {
+        problems.extend(group_ids.take(MAX_LISTED).map(|group_id| Problem {
             group_id,
             ..problem(health, title(group_id), &cause, Vec::new())
         }));
@@ -344,7 +344,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         let healing = directory.and_then(|it| planner::healing_seat(id, it, nodes));
         return healing.or_else(|| Some(of_silent_node(node, nodes, state)));
     }
-    let found = |health, state: &str, cause: &str, remedies| {
+    let node_problem = |health, state: &str, cause: &str, remedies| {
         Some(problem(
             health,
             format!("Node {id} {state}"),
@@ -369,19 +369,19 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         node.certificate_days,
         node.log.filter(is_disk_low).map(|log| log.free_bytes),
     ) {
-        (NodeCondition::Failed, ..) => found(
+        (NodeCondition::Failed, ..) => node_problem(
             Health::Damaged,
             "has failed",
             "Its log or its store has failed. It serves nothing until it restarts. `serve` does so once the disk works.",
             restart(),
         ),
-        (NodeCondition::Stuck, ..) => found(
+        (NodeCondition::Stuck, ..) => node_problem(
             Health::Damaged,
             "is stuck",
             "Its disk hangs, fails or is too slow. It hands over its groups until the disk works again.",
             restart(),
         ),
-        (NodeCondition::DiskFull, ..) => found(
+        (NodeCondition::DiskFull, ..) => node_problem(
             Health::Quota,
             "has a full disk",
             "It stores no writes, and goes on by itself when there is room.",
@@ -397,9 +397,9 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
                 "Move the old files away, make new ones, and copy them to the node. It needs no restart.",
                 format!("multiraft certs node --node {id} --host HOST"),
             );
-            found(Health::Quota, "needs new certificates", &cause, vec![renew])
+            node_problem(Health::Quota, "needs new certificates", &cause, vec![renew])
         }
-        (NodeCondition::Serving, _, Some(free)) => found(
+        (NodeCondition::Serving, _, Some(free)) => node_problem(
             Health::Quota,
             "is running out of disk",
             &format!("{} are free.", ByteSize(free)),

@@ -64,14 +64,14 @@ impl Directory {
         let mut groups: BTreeMap<_, _> = reported.into_iter().collect();
         for record in self.catalog.groups() {
             let id = record.group_id;
-            let up = record
+            let voters_up = record
                 .nodes
                 .iter()
                 .filter(|voter| is_up(**voter, nodes))
                 .count();
-            if up == 0 && record.state() == State::Active {
+            if voters_up == 0 && record.state() == State::Active {
                 groups.entry(id).or_insert(Health::NoLeader);
-            } else if up == record.nodes.len()
+            } else if voters_up == record.nodes.len()
                 && record.r#move.is_some()
                 && let Some(health @ (Health::Degraded | Health::Lagging)) = groups.get_mut(&id)
             {

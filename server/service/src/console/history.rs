@@ -21,7 +21,7 @@ impl History {
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
     pub async fn keep(&self, node: &NodeParts) {
         // The tuple has the time, the CPU time, and the counts of committed entries, log syncs and durable entries.
-        let read = || {
+        let read_counters = || {
             (
                 Instant::now(),
                 cpu_time(),
@@ -31,22 +31,23 @@ impl History {
             )
         };
         loop {
-            let before = read();
+            let previous = read_counters();
             tokio::time::sleep(PERIOD).await;
-            let (now, served) = (read(), node.gate.tenants().traces.take_served());
-            let time = now.0 - before.0;
-            let rate = |count: u64| count as f32 / time.as_secs_f32();
-            let millis = |quantile| served.micros.value_at_quantile(quantile) as f32 / 1000.0;
+            let (now, request_stats) = (read_counters(), node.gate.tenants().traces.take_served());
+            let elapsed = now.0 - previous.0;
+            let rate = |count: u64| count as f32 / elapsed.as_secs_f32();
+            let millis =
+                |quantile| request_stats.micros.value_at_quantile(quantile) as f32 / 1000.0;
             let (series, cores) = &mut *self.0.lock();
-            *cores = now.1.saturating_sub(before.1).div_duration_f64(time);
+            *cores = now.1.saturating_sub(previous.1).div_duration_f64(elapsed);
             for (values, value) in [
-                (&mut series.puts, rate(served.writes)),
-                (&mut series.gets, rate(served.reads)),
+                (&mut series.puts, rate(request_stats.writes)),
+                (&mut series.gets, rate(request_stats.reads)),
                 (&mut series.p50, millis(0.5)),
                 (&mut series.p99, millis(0.99)),
-                (&mut series.entries, rate(now.2 - before.2)),
-                (&mut series.syncs, rate(now.3 - before.3)),
-                (&mut series.durable_entries, rate(now.4 - before.4)),
+                (&mut series.entries, rate(now.2 - previous.2)),
+                (&mut series.syncs, rate(now.3 - previous.3)),
+                (&mut series.durable_entries, rate(now.4 - previous.4)),
             ] {
                 values.truncate(SAMPLES - 1);
                 values.insert(0, value);

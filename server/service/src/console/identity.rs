@@ -83,14 +83,14 @@ struct Replica<'a> {
 
 impl Replica<'_> {
     /// Whether this replica has applied the entry that gave the other one its membership.
-    fn has_applied(&self, other: &Self) -> bool {
+    fn has_applied_membership_of(&self, other: &Self) -> bool {
         self.identity.applied_index >= other.identity.membership_index
     }
 
     /// Whether the other node runs this group with a data directory that this replica's log never admitted.
-    fn disowns(&self, other: &Self) -> bool {
+    fn has_other_incarnation_of(&self, other: &Self) -> bool {
         let admitted = self.roster.members.get(&other.node).copied().unwrap_or(0);
-        self.has_applied(other) && admitted != 0 && admitted != other.incarnation
+        self.has_applied_membership_of(other) && admitted != 0 && admitted != other.incarnation
     }
 
     /// Whether a majority of its members reports this replica's membership. A deposed leader has no such majority.
@@ -109,9 +109,11 @@ impl Replica<'_> {
 
     /// Whether the two replicas cannot belong to the same group.
     fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
-        let both_have_applied = self.has_applied(other) && other.has_applied(self);
-        let rejects =
-            |one: &Self, other| one.disowns(other) || one.has_competing_leader(other, all);
+        let both_have_applied =
+            self.has_applied_membership_of(other) && other.has_applied_membership_of(self);
+        let rejects = |one: &Self, other| {
+            one.has_other_incarnation_of(other) || one.has_competing_leader(other, all)
+        };
         (both_have_applied && self.roster.members != other.roster.members)
             || rejects(self, other)
             || rejects(other, self)
@@ -143,8 +145,8 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
         if !name.is_empty() {
             names.entry(name).or_default().push(group);
         }
-        let nodes = replicas.iter().enumerate().find_map(|(at, one)| {
-            let other = replicas[at + 1..]
+        let nodes = replicas.iter().enumerate().find_map(|(index, one)| {
+            let other = replicas[index + 1..]
                 .iter()
                 .find(|other| one.contradicts(other, replicas))?;
             Some([one.node, other.node])
@@ -155,12 +157,12 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
             nodes,
         }));
     }
-    for (name, same) in names {
-        if let [_, .., last] = same[..] {
+    for (name, groups_with_name) in names {
+        if let [_, .., last] = groups_with_name[..] {
             let nodes = groups[&last].iter().map(|replica| replica.node).collect();
             found.push(Conflict::Name {
                 name: name.to_owned(),
-                groups: same,
+                groups: groups_with_name,
                 nodes,
             });
         }

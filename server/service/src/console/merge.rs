@@ -72,10 +72,10 @@ pub(super) fn overview(
         .collect();
     for node in &mut nodes {
         let mut peers = reports.values().flat_map(|report| &report.peers);
-        let seen = peers.find(|peer| peer.node_id == node.node_id && peer.connected);
-        node.is_connected = seen.is_some();
+        let as_connected_peer = peers.find(|peer| peer.node_id == node.node_id && peer.connected);
+        node.is_connected = as_connected_peer.is_some();
         // A node that listens on a wildcard address does not know its reachable address, but its peers do.
-        if let Some(peer) = seen.filter(|peer| !peer.api_address.is_empty()) {
+        if let Some(peer) = as_connected_peer.filter(|peer| !peer.api_address.is_empty()) {
             node.api_address.clone_from(&peer.api_address);
         }
         // The address goes into commands that an operator pastes into a shell.
@@ -214,10 +214,10 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
 }
 
 /// Merges the samples in `own` into `sum`, one by one.
-fn combine(sum: &mut Vec<f32>, own: &[f32], both: fn(f32, f32) -> f32) {
+fn combine(sum: &mut Vec<f32>, own: &[f32], merge_sample: fn(f32, f32) -> f32) {
     sum.resize(sum.len().max(own.len()).min(SAMPLES), 0.0);
     for (sum, own) in sum.iter_mut().zip(own) {
-        *sum = both(*sum, *own);
+        *sum = merge_sample(*sum, *own);
     }
 }
 

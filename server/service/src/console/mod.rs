@@ -140,9 +140,9 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
         let recorded =
             directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
-        let asked =
+        let group_selector =
             recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
-        let mut replicas = self.replicas(nodes, asked).await;
+        let mut replicas = self.replicas(nodes, group_selector).await;
         let found = replicas
             .iter()
             .find_map(|replica| Some(replica.status.as_ref()?.group_id));
@@ -158,10 +158,10 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         }
         let mut problems = diagnosis::of_group(&replicas, nodes, directory);
         let conflicts = &self.cached.lock().await.conflicts;
-        let own = conflicts
+        let group_conflicts = conflicts
             .iter()
             .filter(|conflict| conflict.groups().contains(&id));
-        diagnosis::add_conflicts(&mut problems, own, nodes);
+        diagnosis::add_conflicts(&mut problems, group_conflicts, nodes);
         Ok(GroupResponse { replicas, problems })
     }
 
@@ -171,13 +171,13 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         let id = request.node_id;
         let node = view.overview.nodes.iter().find(|node| node.node_id == id);
         let node = node.ok_or_else(|| Status::not_found(format!("no group has a node {id}")))?;
-        let report = self.ask(id, &node.raft_address, About::Upkeep(request));
+        let report = self.request_report(id, &node.raft_address, About::Upkeep(request));
         let failed = |error| Status::unavailable(format!("node {id}: {error}"));
         Ok(report.await.map_err(failed)?.outcome)
     }
 
     /// Requests a report from this node or a peer. An error says why there is none.
-    fn ask(
+    fn request_report(
         &self,
         id: u32,
         address: &str,
@@ -213,12 +213,12 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 
     /// Collects the reports of this node, the enrolled nodes, and all their peers, transitively. A retired node is not asked.
-    async fn gather(
+    async fn gather_reports(
         &self,
-        before: &BTreeMap<u32, Report>,
+        previous_reports: &BTreeMap<u32, Report>,
         directory: Option<&Directory>,
     ) -> BTreeMap<u32, Report> {
-        let (mut reports, mut asking) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
+        let (mut reports, mut requests) = (BTreeMap::<u32, Report>::new(), JoinSet::new());
         let own = &self.node().about;
         let peers = self.node().transport.peers().into_iter();
         let peers = peers.map(|(node, address)| (node.get(), address.to_string()));
@@ -226,27 +226,28 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         let enrolled = directory
             .iter()
             .flat_map(|directory| directory.catalog.nodes());
-        let mut found: Vec<_> = enrolled
+        let mut discovered: Vec<_> = enrolled
             .map(|node| (node.node_id, node.raft_address.clone()))
             .chain(peers)
             .chain([(own.node.get(), own.raft_address.clone())])
             .collect();
         loop {
-            for (id, address) in found.drain(..) {
+            for (id, address) in discovered.drain(..) {
                 let is_wanted = record(id).map_or(reports.len() < MAX_NODES, |node| {
                     node.wish() != Wish::Retired
                 });
                 if is_wanted && !reports.contains_key(&id) {
                     reports.insert(id, Report::default());
-                    let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
-                    asking.spawn(async move { (id, address, asked.await) });
+                    let request =
+                        self.request_report(id, &address, About::Overview(OverviewRequest {}));
+                    requests.spawn(async move { (id, address, request.await) });
                 }
             }
-            let Some(Ok((id, address, response))) = asking.join_next().await else {
+            let Some(Ok((id, address, response))) = requests.join_next().await else {
                 return reports;
             };
             let mut report = response.unwrap_or_else(|silence| {
-                let last = before.get(&id).cloned().unwrap_or_default();
+                let last = previous_reports.get(&id).cloned().unwrap_or_default();
                 let node = Some(Node {
                     silence,
                     ..last.node.unwrap_or_default()
@@ -262,7 +263,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             if let Some(record) = record(id) {
                 node.api_address.clone_from(&record.api_address);
             }
-            found.extend(
+            discovered.extend(
                 report
                     .peers
                     .iter()
@@ -275,25 +276,26 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     /// Collects the tenants' usage from the nodes that respond.
     async fn usages(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
         let nodes = reports.values().flat_map(|report| &report.node);
-        let asking = nodes.filter(|node| node.silence.is_empty()).map(|node| {
-            let own = Arc::clone(&self.reporter.operations);
+        let requests = nodes.filter(|node| node.silence.is_empty()).map(|node| {
+            let operations = Arc::clone(&self.reporter.operations);
             let (id, address) = (node.node_id, node.raft_address.clone());
             async move {
                 let node = NodeId::new(id)?;
-                if node == own.node.about.node {
-                    return Some(usage(&own));
+                if node == operations.node.about.node {
+                    return Some(usage(&operations));
                 }
                 let request = PeerRequest {
                     subject: Some(Subject::Usage(true)),
                     ..PeerRequest::default()
                 };
-                let asked = inquire(&own.node, (node, &address), request, REPORT_TIMEOUT).await;
+                let response =
+                    inquire(&operations.node, (node, &address), request, REPORT_TIMEOUT).await;
                 let log =
                     |error: &String| tracing::debug!(%node, error, "the peer's usage is unknown");
-                asked.inspect_err(log).ok()
+                response.inspect_err(log).ok()
             }
         });
-        let usages = asking.collect::<JoinSet<_>>().join_all().await;
+        let usages = requests.collect::<JoinSet<_>>().join_all().await;
         usages.into_iter().flatten().collect()
     }
 
@@ -303,7 +305,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         if cached.at.is_none_or(|at| at.elapsed() >= CACHE_TIME) {
             let mut directory = Directory::copy(self.node());
             let (reports, survey) = tokio::join!(
-                self.gather(&cached.reports, directory.as_ref()),
+                self.gather_reports(&cached.reports, directory.as_ref()),
                 self.reporter.operations.agent.survey()
             );
             if let (Some(directory), Ok(survey)) = (&mut directory, survey) {
@@ -316,7 +318,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     Table::merge(&reports, self.usages(&reports).await, directory.as_ref()).into();
             }
             let mut overview = merge::overview(own, &reports, &tenants.full, directory.as_ref());
-            self.explain_worst(&mut overview, directory.as_ref()).await;
+            self.explain_worst_group(&mut overview, directory.as_ref())
+                .await;
             if cached
                 .conflicts_at
                 .is_none_or(|at| at.elapsed() >= CONFLICTS_CACHE_TIME)
@@ -341,17 +344,17 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     ///
     /// The names in a directory's records take precedence over those in the logs, and its survey has their conflicts.
     async fn conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
-        let live = nodes.iter().filter(|node| node.silence.is_empty());
-        let asking = live.map(|node| {
+        let responding = nodes.iter().filter(|node| node.silence.is_empty());
+        let requests = responding.map(|node| {
             let id = node.node_id;
-            let asked = self.ask(
+            let request = self.request_report(
                 id,
                 &node.raft_address,
                 About::Identities(IdentitiesRequest {}),
             );
-            async move { Some((id, asked.await.ok()?.identities?)) }
+            async move { Some((id, request.await.ok()?.identities?)) }
         });
-        let reports = asking.collect::<JoinSet<_>>().join_all().await;
+        let reports = requests.collect::<JoinSet<_>>().join_all().await;
         let mut conflicts = identity::conflicts(&reports.into_iter().flatten().collect());
         if let Some(directory) = directory {
             conflicts.retain(|conflict| matches!(conflict, Conflict::Histories { group, .. } if !directory.is_gone(*group)));
@@ -372,23 +375,27 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                 .iter()
                 .all(|other| other.raft_address != node.raft_address)
         });
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for node in retired.iter().rev().take(MAX_NODES) {
             let (id, address) = (node.node_id, node.raft_address.clone());
-            let asked = self.ask(id, &address, About::Overview(OverviewRequest {}));
-            asking.spawn(async move {
-                let report = tokio::time::timeout(RETIRED_TIMEOUT, asked).await.ok()?;
+            let request = self.request_report(id, &address, About::Overview(OverviewRequest {}));
+            requests.spawn(async move {
+                let report = tokio::time::timeout(RETIRED_TIMEOUT, request).await.ok()?;
                 let replicas = u32::try_from(report.ok()?.groups?.states.len()).ok()?;
                 (replicas > 0).then(|| diagnosis::retired_but_running(id, &address, replicas))
             });
         }
-        let mut problems: Vec<_> = asking.join_all().await.into_iter().flatten().collect();
+        let mut problems: Vec<_> = requests.join_all().await.into_iter().flatten().collect();
         problems.sort_by_key(|problem| problem.node_id);
         problems
     }
 
     /// Replaces the summary of the worst group's problem with its detailed diagnosis.
-    async fn explain_worst(&self, overview: &mut OverviewResponse, directory: Option<&Directory>) {
+    async fn explain_worst_group(
+        &self,
+        overview: &mut OverviewResponse,
+        directory: Option<&Directory>,
+    ) {
         let Some(worst) = overview
             .problems
             .iter_mut()
@@ -411,30 +418,30 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
         let _permit = self.group_permits.acquire().await;
         let about = About::Group(GroupRequest { group });
-        let live = nodes
+        let responding = nodes
             .iter()
             .enumerate()
             .filter(|(_, node)| node.silence.is_empty());
-        let asking = live.map(|(at, node)| {
-            let asked = self.ask(node.node_id, &node.raft_address, about.clone());
-            async move { (at, asked.await) }
+        let requests = responding.map(|(index, node)| {
+            let request = self.request_report(node.node_id, &node.raft_address, about.clone());
+            async move { (index, request.await) }
         });
         let mut replicas = Vec::new();
-        for (at, response) in asking.collect::<JoinSet<_>>().join_all().await {
+        for (index, response) in requests.collect::<JoinSet<_>>().join_all().await {
             match response {
                 Ok(report) => replicas.extend(report.replica.map(|replica| Replica {
-                    node_id: nodes[at].node_id,
+                    node_id: nodes[index].node_id,
                     ..replica
                 })),
-                Err(silence) => (nodes[at].silence, nodes[at].is_connected) = (silence, true),
+                Err(silence) => (nodes[index].silence, nodes[index].is_connected) = (silence, true),
             }
         }
         replicas.sort_by_key(|replica| {
-            let informed = replica
+            let recency = replica
                 .status
                 .as_ref()
                 .map(|s| (s.term, s.role() == ReplicaRole::Leader, s.commit_index));
-            (Reverse(informed), replica.node_id)
+            (Reverse(recency), replica.node_id)
         });
         replicas
     }

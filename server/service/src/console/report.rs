@@ -94,8 +94,8 @@ impl Reporter {
         let mut report = Report::default();
         match about.ok_or_else(unknown)? {
             About::Overview(_) => report = self.report.get(CACHE_TIME, self.overview()).await,
-            About::Group(asked) => report.replica = self.replica(from, &asked.group).await?,
-            About::Upkeep(asked) => report.outcome = self.upkeep(from, asked.action).await?,
+            About::Group(request) => report.replica = self.replica(from, &request.group).await?,
+            About::Upkeep(request) => report.outcome = self.upkeep(from, request.action).await?,
             About::Identities(_) => {
                 let identities = self
                     .identities
@@ -126,27 +126,28 @@ impl Reporter {
         for (group, bytes, is_corrupt) in host.machine().survey() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
             without_room.extend(lacks_room.then_some(group.0));
-            let is_filling = is_near_quota(bytes, gate.backend().group_quota(group)) || lacks_room;
-            if (is_corrupt || is_filling)
-                && let Ok(at) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
+            let is_nearly_full =
+                is_near_quota(bytes, gate.backend().group_quota(group)) || lacks_room;
+            if (is_corrupt || is_nearly_full)
+                && let Ok(index) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
             {
-                groups[at].1 = groups[at].1.max(if is_corrupt {
+                groups[index].1 = groups[index].1.max(if is_corrupt {
                     Health::Damaged
                 } else {
                     Health::Quota
                 });
             }
         }
-        let bad = groups
+        let unhealthy = groups
             .iter()
             .filter(|(_, health)| *health > Health::Degraded);
-        let names = bad
+        let names = unhealthy
             .take(MAX_NAMES)
             .filter_map(|&(id, _)| Some((id, host.machine().name(GroupId(id))?)))
             .collect();
         let now = clock::agreed().as_secs().cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let space = self.operations.log_status(&*self.space().await);
+        let space = self.operations.log_status(&*self.cached_log_space().await);
         let missing = gate.backend().missing_replicas();
         let failing = verdicts
             .failing_calls
@@ -156,7 +157,9 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
-        let tenants = summaries.iter().filter(|it| self.is_tenant(it.group));
+        let tenants = summaries
+            .iter()
+            .filter(|it| self.is_counted_group(it.group));
         let expiry = self.node().expiries().into_iter().flatten().min();
         let refused_files = self.node().refused_files().into_iter();
         let node = Node {
@@ -230,7 +233,7 @@ impl Reporter {
 
     /// Whether the overview counts this group.
     /// It counts neither the directory, nor a deleted or replaced group whose data is still kept.
-    fn is_tenant(&self, GroupId(id): GroupId) -> bool {
+    fn is_counted_group(&self, GroupId(id): GroupId) -> bool {
         if is_directory(id) {
             return !self.operations.agent.is_enrolled();
         }
@@ -238,7 +241,7 @@ impl Reporter {
         catalog.group(id).is_none_or(is_live)
     }
 
-    async fn space(&self) -> Arc<LogSpace> {
+    async fn cached_log_space(&self) -> Arc<LogSpace> {
         self.log.get(LOG_CACHE_TIME, self.node().log_space()).await
     }
 
@@ -320,7 +323,7 @@ impl Reporter {
             return Ok(None);
         };
         let log_bytes = self
-            .space()
+            .cached_log_space()
             .await
             .groups
             .get(&group)
@@ -355,17 +358,17 @@ impl Reporter {
             return Ok(Some(replica));
         }
         // The timeout ensures that a group that is busy or being loaded is still reported.
-        let asked = gate.ask(group, move |machine| {
+        let size_query = gate.ask(group, move |machine| {
             Ok((
                 machine.size(group)?,
                 machine.largest_leases(group, MAX_LISTED)?,
             ))
         });
-        let asked = tokio::time::timeout(CACHE_TIME, asked)
+        let size_query = tokio::time::timeout(CACHE_TIME, size_query)
             .await
             .ok()
             .and_then(Result::ok);
-        let (size, leases) = asked.unwrap_or(((0, replica.bytes), Vec::new()));
+        let (size, leases) = size_query.unwrap_or(((0, replica.bytes), Vec::new()));
         (replica.revision, replica.bytes) = size;
         if gate.backend().is_member(group, from.get().into()) || self.is_enrolled(from) {
             replica.watches = gate.tenant(group).busiest_watches(MAX_LISTED);

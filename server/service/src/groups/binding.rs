@@ -40,7 +40,11 @@ impl<B: Backend> Binding<B> {
         let cause =
             if self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group)) {
                 format!("group {group} was deleted")
-            } else if let Some(name) = self.gate.chosen().filter(|name| !self.has_name(name)) {
+            } else if let Some(name) = self
+                .gate
+                .chosen()
+                .filter(|name| !self.name_selects_group(name))
+            {
                 format!("group {group} was renamed or deleted, and is no longer called {name}")
             // A fence is a log entry after which the group refuses its former name, or all clients.
             } else if self.gate.has_fence(group) {
@@ -52,7 +56,7 @@ impl<B: Backend> Binding<B> {
     }
 
     /// Whether `name` still selects the bound group.
-    fn has_name(&self, name: &str) -> bool {
+    fn name_selects_group(&self, name: &str) -> bool {
         match self.gate.find(GroupRef::Name(name.to_owned())) {
             Ok(found) => found == self.group,
             Err(BackendError::Ambiguous { groups, .. }) => groups.contains(&self.group.0),
@@ -62,9 +66,9 @@ impl<B: Backend> Binding<B> {
 
     /// Waits until [`Self::check`] fails, and returns its status.
     pub async fn broken(&self) -> Status {
-        let alarm = self.gate.alarm(self.group);
+        let group_changed = self.gate.alarm(self.group);
         loop {
-            let notified = alarm.notified();
+            let notified = group_changed.notified();
             if let Err(status) = self.check() {
                 return status;
             }

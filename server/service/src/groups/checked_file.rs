@@ -19,11 +19,11 @@ pub(crate) fn read<M: Message + Default>(path: &Path) -> io::Result<M> {
 pub(crate) fn write(path: &Path, message: &impl Message) -> io::Result<()> {
     let mut bytes = message.encode_to_vec();
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-    let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
+    let temporary_path = path.with_extension("new");
+    let mut file = File::create(&temporary_path)?;
     file.write_all(&bytes)?;
     file.sync_all()?;
-    std::fs::rename(new, path)?;
+    std::fs::rename(temporary_path, path)?;
     path.parent()
         .map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }

@@ -34,11 +34,11 @@ pub async fn tell(health: &HealthReporter, status: ServingStatus) {
 /// Keeps the health service up to date, and transfers leaderships away while the disk is full or hangs. Never returns.
 pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthReporter) {
     let mut driver = HostDriver::new(Arc::clone(&host), health);
-    let (mut leadership, mut last) = (Leadership::default(), Condition::Well);
+    let (mut leadership, mut last_condition) = (Leadership::default(), Condition::Well);
     loop {
         driver.measure().await;
         let condition = observe_disk(&host, || log.has_room()).condition();
-        if std::mem::replace(&mut last, condition) != condition {
+        if std::mem::replace(&mut last_condition, condition) != condition {
             driver.report(&Change::Condition(condition)).await;
         }
         // A shift is a decision to give up this node's leaderships, or to accept them again. The empty set means that no peer is

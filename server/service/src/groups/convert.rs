@@ -152,15 +152,15 @@ pub fn member_configs(membership: &Membership) -> Vec<MemberConfig> {
 
 /// Converts a group's status for the API. `log_bytes` is the group's share of the node's log.
 pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin::GroupStatus {
-    use admin::group_status::Role as Shown;
+    use admin::group_status::Role as ApiValue;
     let role = match (status.member_role, status.role) {
-        _ if status.is_joining => Shown::Joining,
-        (Some(MemberRole::Learner), _) => Shown::Learner,
-        (Some(MemberRole::Witness), _) => Shown::Witness,
-        (_, RoleName::Leader) => Shown::Leader,
-        (_, RoleName::Candidate) => Shown::Candidate,
-        (_, RoleName::PreCandidate) => Shown::PreCandidate,
-        (_, RoleName::Follower) => Shown::Follower,
+        _ if status.is_joining => ApiValue::Joining,
+        (Some(MemberRole::Learner), _) => ApiValue::Learner,
+        (Some(MemberRole::Witness), _) => ApiValue::Witness,
+        (_, RoleName::Leader) => ApiValue::Leader,
+        (_, RoleName::Candidate) => ApiValue::Candidate,
+        (_, RoleName::PreCandidate) => ApiValue::PreCandidate,
+        (_, RoleName::Follower) => ApiValue::Follower,
     };
     admin::GroupStatus {
         group_id: status.group.0,
@@ -187,11 +187,11 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
 }
 
 fn follower_status(follower: &FollowerStatus, last: Index) -> admin::FollowerStatus {
-    use admin::follower_status::State as Shown;
+    use admin::follower_status::State as ApiValue;
     let state = match follower.state {
-        ProgressState::Probe => Shown::Probe,
-        ProgressState::Replicate => Shown::Replicate,
-        ProgressState::Snapshot(_) => Shown::Snapshot,
+        ProgressState::Probe => ApiValue::Probe,
+        ProgressState::Replicate => ApiValue::Replicate,
+        ProgressState::Snapshot(_) => ApiValue::Snapshot,
     };
     admin::FollowerStatus {
         node_id: follower.node.get(),
@@ -289,7 +289,7 @@ fn invalid(text: impl Into<String>) -> Status {
 /// Returns the timeout ("patience") for the waits within a call.
 /// It is 95 % of the client's timeout, so that the response can still give the cause of the delay.
 pub fn patience(metadata: &MetadataMap) -> Option<Duration> {
-    timeout(metadata.as_ref()).map(|given| given / 20 * 19)
+    timeout(metadata.as_ref()).map(|client_timeout| client_timeout / 20 * 19)
 }
 
 /// Parses the client's `grpc-timeout` header: at most eight digits and a unit, as gRPC over HTTP/2 defines it.

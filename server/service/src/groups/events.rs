@@ -49,9 +49,9 @@ pub struct EventHub {
     node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
-    connecting: Notify,
+    peer_connected: Notify,
     /// Signals that a replica in [`NodeState::replays`] may have learnt of a leader.
-    replaying: Notify,
+    replay_may_have_leader: Notify,
 }
 
 /// The state that a new watcher gets first. It keeps each event as it was originally published.
@@ -88,11 +88,14 @@ impl NodeState {
         let Entry::Occupied(mut entry) = self.connections.entry((node, kind)) else {
             return;
         };
-        let up = entry.get_mut();
-        if let Some(ended) = up.iter().position(|(known, _)| known == address) {
-            up.remove(ended);
+        let open_connections = entry.get_mut();
+        if let Some(index) = open_connections
+            .iter()
+            .position(|(open_address, _)| open_address == address)
+        {
+            open_connections.remove(index);
         }
-        if up.is_empty() {
+        if open_connections.is_empty() {
             entry.remove();
         }
     }
@@ -147,8 +150,8 @@ impl EventHub {
             incarnation: None,
             node_state: Mutex::default(),
             feed: Arc::default(),
-            connecting: Notify::new(),
-            replaying: Notify::new(),
+            peer_connected: Notify::new(),
+            replay_may_have_leader: Notify::new(),
         }
     }
 
@@ -188,7 +191,11 @@ impl EventHub {
                 .iter()
                 .chain(group.leader.iter().map(|leader| &leader.2))
         });
-        let connections = node_state.connections.values().flatten().map(|up| &up.1);
+        let connections = node_state
+            .connections
+            .values()
+            .flatten()
+            .map(|connection| &connection.1);
         (
             groups.chain(connections).cloned().collect(),
             self.feed.watch(),
@@ -210,7 +217,7 @@ impl EventHub {
 
     /// Waits for a new connection for Raft messages. Returns the peers that have connected since the last call.
     pub(crate) async fn take_newly_connected(&self) -> BTreeMap<NodeId, PeerAddress> {
-        self.connecting.notified().await;
+        self.peer_connected.notified().await;
         std::mem::take(&mut self.node_state.lock().newly_connected)
     }
 }
@@ -275,13 +282,14 @@ impl EventSink for EventHub {
                     let nodes = membership.members.keys();
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
-                    let members: Vec<Event> = kinds.map(|kind| stamped(now, kind)).collect();
+                    let members: Vec<Event> =
+                        kinds.map(|kind| timestamped_event(now, kind)).collect();
                     self.on_loaded(&mut node_state, group, &membership);
                     for event in &members {
                         self.publish_state(&node_state, group, event.clone());
                     }
-                    let known = node_state.groups.entry(group).or_default();
-                    (known.members, known.membership) = (members, membership);
+                    let group_state = node_state.groups.entry(group).or_default();
+                    (group_state.members, group_state.membership) = (members, membership);
                     node_state.begin_replay(group);
                 }
                 GroupEvent::MembershipChanged {
@@ -293,24 +301,26 @@ impl EventSink for EventHub {
                         self.on_admitted(&mut node_state, group, now);
                     }
                     for node in changed {
-                        let event = stamped(now, membership_changed(group, node));
+                        let event = timestamped_event(now, membership_changed(group, node));
                         self.publish_state(&node_state, group, event);
                     }
-                    let known = node_state.groups.entry(group).or_default();
-                    let members = &mut known.members;
+                    let group_state = node_state.groups.entry(group).or_default();
+                    let members = &mut group_state.members;
                     members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
                     let nodes = membership.members.keys();
-                    let nodes = nodes.map(|&node| stamped(now, membership_changed(group, node)));
+                    let nodes =
+                        nodes.map(|&node| timestamped_event(now, membership_changed(group, node)));
                     members.extend(nodes);
-                    known.membership = membership;
+                    group_state.membership = membership;
                 }
                 GroupEvent::LeaderUpdated {
                     group,
                     term,
                     leader,
                 } => {
-                    let known = node_state.groups.entry(group).or_default();
-                    if matches!(&known.leader, Some(last) if (last.0, last.1) == (term, leader)) {
+                    let group_state = node_state.groups.entry(group).or_default();
+                    if matches!(&group_state.leader, Some(last) if (last.0, last.1) == (term, leader))
+                    {
                         continue;
                     }
                     let updated = LeaderUpdatedEvent {
@@ -318,9 +328,9 @@ impl EventSink for EventHub {
                         term: term.0,
                         leader: leader.map_or(0, |node| u64::from(node.get())),
                     };
-                    let event = stamped(now, Kind::LeaderUpdated(updated));
-                    known.record_leader(term, leader, now);
-                    known.leader = Some((term, leader, event.clone()));
+                    let event = timestamped_event(now, Kind::LeaderUpdated(updated));
+                    group_state.record_leader(term, leader, now);
+                    group_state.leader = Some((term, leader, event.clone()));
                     node_state.record_leader(group, leader);
                     self.publish_state(&node_state, group, event);
                     if leader == Some(self.node) {
@@ -331,10 +341,10 @@ impl EventSink for EventHub {
                     node_state.end_service(group);
                     node_state.withdrawn.remove(&group);
                     node_state.leaderless.remove(&group);
-                    let known = node_state.groups.remove(&group).unwrap_or_default();
-                    let mut members = known.membership.members.keys();
+                    let group_state = node_state.groups.remove(&group).unwrap_or_default();
+                    let mut members = group_state.membership.members.keys();
                     if members.any(|&node| node != self.node) {
-                        node_state.left.insert(group, known.membership);
+                        node_state.left.insert(group, group_state.membership);
                     } else {
                         node_state.left.remove(&group); // this node was the last member
                     }
@@ -353,13 +363,14 @@ impl EventSink for EventHub {
                     group,
                     index,
                     event,
-                } => self
-                    .feed
-                    .publish(stamped(now, snapshot_event(group.0, index.0, event))),
+                } => self.feed.publish(timestamped_event(
+                    now,
+                    snapshot_event(group.0, index.0, event),
+                )),
             }
         }
         if !node_state.replays.is_empty() {
-            self.replaying.notify_one();
+            self.replay_may_have_leader.notify_one();
         }
     }
 }
@@ -378,16 +389,17 @@ impl ConnectionSink for EventHub {
         });
         let mut node_state = self.node_state.lock();
         let now = SystemTime::now();
-        let failed = |info| stamped(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
+        let failed =
+            |info| timestamped_event(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
         let event = match state {
             ConnectionState::Established => {
                 let established = ConnectionEstablishedEvent { info };
-                let event = stamped(now, Kind::ConnectionEstablished(established));
-                let up = node_state.connections.entry((node, kind)).or_default();
-                up.push((address.clone(), event.clone()));
+                let event = timestamped_event(now, Kind::ConnectionEstablished(established));
+                let open_connections = node_state.connections.entry((node, kind)).or_default();
+                open_connections.push((address.clone(), event.clone()));
                 if kind == ConnectionKind::Messages {
                     node_state.newly_connected.insert(node, address.clone());
-                    self.connecting.notify_one();
+                    self.peer_connected.notify_one();
                 }
                 event
             }
@@ -405,7 +417,7 @@ impl ConnectionSink for EventHub {
     }
 }
 
-fn stamped(at: SystemTime, kind: Kind) -> Event {
+fn timestamped_event(at: SystemTime, kind: Kind) -> Event {
     Event {
         timestamp: Some(at.into()),
         event: Some(kind),

@@ -116,10 +116,12 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the counters of a group that has a local replica.
     pub(crate) fn counts(&self, group: GroupId) -> Option<Arc<GroupCounts>> {
-        self.admission.counts.of(group, |group| self.is_here(group))
+        self.admission
+            .counts
+            .of(group, |group| self.has_local_replica(group))
     }
 
-    fn is_here(&self, group: GroupId) -> bool {
+    fn has_local_replica(&self, group: GroupId) -> bool {
         !(self.backend.check_local(group)).is_err_and(|error| error.is_absence())
     }
 
@@ -130,7 +132,10 @@ impl<B: Backend> Gate<B> {
 
     /// Returns the admission state of one group, which is called a tenant there.
     pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
-        let tenant = self.admission.tenants.of(group, || self.is_here(group));
+        let tenant = self
+            .admission
+            .tenants
+            .of(group, || self.has_local_replica(group));
         tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
@@ -195,12 +200,12 @@ impl<B: Backend> Gate<B> {
     /// Fails if the client [requires a leader](needs_leader) and the group has none, even for a serializable read.
     pub fn sender<T>(&self, request: &Request<T>) -> Result<(GroupId, Credentials), Status> {
         let call = self.call(request)?;
-        self.check_served(call.group, request.metadata())?;
+        self.check_can_serve(call.group, request.metadata())?;
         Ok((call.group, call.credentials.clone()))
     }
 
     /// Fails if the local replica is stopped for good ("sealed"), or if the client requires a leader and the group has none.
-    fn check_served(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
+    fn check_can_serve(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
         if self
             .node()
             .is_some_and(|node| self.backend.records().is_sealed(group, node))
@@ -246,21 +251,22 @@ impl<B: Backend> Gate<B> {
             return Err(refused(Refusal::Corrupt));
         }
         // The "reach" is the part of a request whose cost depends on the group's state, such as a key range.
-        let expensive = match self.backend.machine().reach(group, &request) {
+        let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
                 let pending = PendingWrite::begin(self, group); // estimating the work needs a quorum
-                let paid = Box::pin(self.charge_work(group, &permit, &reach)).await;
+                let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 pending.end(
-                    paid.as_ref()
+                    charged
+                        .as_ref()
                         .err()
                         .filter(|status| status.code() == Code::Unavailable),
                 );
-                paid?
+                charged?
             }
             None => None,
         };
-        if expensive.is_some() {
+        if expensive_permit.is_some() {
             self.check_space(group, &request)?; // earlier requests may have filled the group
         }
         // All versions know command format 1. A later format needs the support of every member.
@@ -273,7 +279,7 @@ impl<B: Backend> Gate<B> {
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
             let outcome = self
-                .propose_command(group, self.addressed(command), &permit, &expensive)
+                .propose_command(group, self.addressed(command), &permit, &expensive_permit)
                 .await;
             pending.end(outcome.as_ref().err());
             outcome
@@ -291,7 +297,7 @@ impl<B: Backend> Gate<B> {
         }
         self.check_outcome(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
-        let mut response = A::take(response).map_err(|other| mismatched(group, &other))?;
+        let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
         self.sign_for(group, response.header());
         permit.succeed(response.encoded_len());
         Ok(response)
@@ -309,11 +315,11 @@ impl<B: Backend> Gate<B> {
             Err(error) if error.is_absence() => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
-        let ask = || {
+        let look_up_caller = || {
             let from = from.clone();
             self.identify(group, move |machine| machine.caller(group, &from))
         };
-        self.retry_if_unknown_token(group, ask).await
+        self.retry_if_unknown_token(group, look_up_caller).await
     }
 
     /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
@@ -437,8 +443,10 @@ impl<B: Backend> Gate<B> {
     /// Clients see all three as etcd's "database space exceeded".
     pub fn is_full(&self, group: GroupId) -> bool {
         let quota = self.backend.group_quota(group);
-        let is_over = is_at_quota(self.backend.machine().bytes_now(group), quota);
-        is_over || self.lacks_disk(group) || self.admission.growth.stop_of(group).is_some()
+        let has_reached_quota = is_at_quota(self.backend.machine().bytes_now(group), quota);
+        has_reached_quota
+            || self.lacks_disk(group)
+            || self.admission.growth.stop_of(group).is_some()
     }
 
     fn lacks_disk(&self, group: GroupId) -> bool {
@@ -446,7 +454,7 @@ impl<B: Backend> Gate<B> {
     }
 
     fn check_space(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
-        if grows(request) && !self.has_space_for(group, request) {
+        if may_add_data(request) && !self.has_space_for(group, request) {
             return Err(BackendError::DiskFull);
         }
         Ok(())
@@ -462,11 +470,13 @@ impl<B: Backend> Gate<B> {
             return true;
         }
         let quota = self.backend.group_quota(group);
-        let is_near = !is_at_quota(
+        let is_slightly_over_quota = !is_at_quota(
             self.backend.machine().bytes_now(group),
             quota.saturating_add(quota / 16),
         ) && self.admission.growth.stop_of(group) != Some(Stop::All);
-        is_near && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
+        is_slightly_over_quota
+            && request.encoded_len() <= SMALL_REQUEST_BYTES
+            && !self.lacks_disk(group)
     }
 
     /// Waits for a read barrier, and returns the index that the read must find applied.
@@ -537,16 +547,21 @@ impl<B: Backend> Gate<B> {
     ) -> Result<(T, Option<ResponseReservation>), Status> {
         // This future holds the only lasting reference to `next_reservation`, so the reading thread can see when the client has
         // left.
-        let (client, responses) = (Arc::new(Mutex::new(None)), self.answers());
+        let (next_reservation, responses) = (Arc::new(Mutex::new(None)), self.answers());
         let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
         loop {
-            let (read, budget, waiting) =
-                (read.clone(), responses.clone(), Arc::downgrade(&client));
-            let asked = self.ask_about_on(lane, group, from, move |machine, from| {
-                let reserved = waiting.upgrade().and_then(|client| client.lock().take());
+            let (read, budget, weak_reservation) = (
+                read.clone(),
+                responses.clone(),
+                Arc::downgrade(&next_reservation),
+            );
+            let attempt = self.ask_about_on(lane, group, from, move |machine, from| {
+                let reserved = weak_reservation
+                    .upgrade()
+                    .and_then(|shared| shared.lock().take());
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
-                    waiting.strong_count() > 0 && partial.add(bytes)
+                    weak_reservation.strong_count() > 0 && partial.add(bytes)
                 }) {
                     Err(KvError::Interrupted) => {
                         Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))
@@ -554,15 +569,16 @@ impl<B: Backend> Gate<B> {
                     response => Ok(Ok((response?, partial.end()))),
                 }
             });
-            let wanted = match asked.await? {
+            let wanted_bytes = match attempt.await? {
                 Ok(response) => return self.check_still_current(group).map(|()| response),
-                Err(wanted) => wanted?,
+                Err(wanted_bytes) => wanted_bytes?,
             };
-            let reservation = tokio::time::timeout_at(deadline, responses.wait_for(group, wanted));
+            let reservation =
+                tokio::time::timeout_at(deadline, responses.wait_for(group, wanted_bytes));
             let reservation = Box::pin(reservation)
                 .await
                 .map_err(|_| BackendError::Busy)??;
-            *client.lock() = Some(reservation);
+            *next_reservation.lock() = Some(reservation);
         }
     }
 
@@ -576,16 +592,18 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let (backend, tenant) = (Arc::clone(&self.backend), self.tenant(group));
-        let asked = tokio::task::spawn_blocking(move || {
-            let begin = Instant::now();
+        let query_task = tokio::task::spawn_blocking(move || {
+            let started_at = Instant::now();
             let response = ask(backend.machine());
             if let Some(lane) = lane {
-                tenant.bucket.charge(lane, Cost::of_time(begin.elapsed()));
+                tenant
+                    .bucket
+                    .charge(lane, Cost::of_time(started_at.elapsed()));
             }
             drop(thread_permit); // held until here even if the client has left
             response
         });
-        let response = asked
+        let response = query_task
             .await
             .map_err(|error| Status::internal(format!("the read did not end: {error}")))?;
         response.map_err(|error| {
@@ -673,7 +691,7 @@ pub(crate) fn response_too_large() -> Status {
 }
 
 /// Whether a request may add data.
-fn grows(request: &command::Request) -> bool {
+fn may_add_data(request: &command::Request) -> bool {
     match request {
         command::Request::Put(_) | command::Request::LeaseGrant(_) => true,
         command::Request::Txn(txn) => has_puts(txn),
@@ -721,7 +739,7 @@ fn is_refused_if_corrupt(request: &command::Request) -> bool {
 ///
 /// The outcome is unknown if this node has installed a snapshot instead of applying the entry. It is omitted if it is too large.
 /// Any other mismatch is a bug in the backend.
-fn mismatched(group: GroupId, response: &Response) -> Status {
+fn mismatch_error(group: GroupId, response: &Response) -> Status {
     match response {
         Response::Skipped => return BackendError::Timeout.into(),
         Response::Unanswered => return response_too_large(),

@@ -54,7 +54,7 @@ pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
     events: Arc<EventHub>,
     /// This node's identity and addresses.
-    about: NodeInfo,
+    node_info: NodeInfo,
     routes: Routes,
     access: Option<SharedAccess>,
     quotas: RwLock<Quotas>,
@@ -79,14 +79,14 @@ impl HostBackend {
     pub fn new(
         host: Arc<Host<KvMachine>>,
         events: Arc<EventHub>,
-        about: NodeInfo,
+        node_info: NodeInfo,
         access: Option<SharedAccess>,
         config: &Config,
     ) -> Self {
         let election_time = config.election_timeout.max(Duration::from_secs(1));
         let request_timeout = TIMEOUT_ELECTIONS * election_time;
         let monitor = Monitor::new(Settings {
-            node: about.node,
+            node: node_info.node,
             election_time,
             is_etcd_member: false,
         });
@@ -96,9 +96,9 @@ impl HostBackend {
             routes: Routes {
                 default: config.default_group,
                 domains: config.group_domains.clone(),
-                own: host_of(&about.api_address).to_owned(),
+                own: host_of(&node_info.api_address).to_owned(),
             },
-            about,
+            node_info,
             access,
             quotas: RwLock::new(config.quotas.clone()),
             request_timeout,
@@ -162,7 +162,7 @@ impl HostBackend {
     }
 
     /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
-    fn locate_error(&self, error: BackendError) -> BackendError {
+    fn refine_unknown_group(&self, error: BackendError) -> BackendError {
         match error {
             BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
                 BackendError::Elsewhere(group)
@@ -189,28 +189,28 @@ impl Backend for HostBackend {
         let proposal = self
             .host
             .propose_timed(group, command, self.request_timeout, timeline);
-        let attempt = self.attempts.begin(group, self.about.node);
+        let attempt = self.attempts.begin(group, self.node_info.node);
         let outcome = proposal.await.inspect(|_| attempt.succeed());
-        outcome.map_err(|error| self.locate_error(propose_error(error)))
+        outcome.map_err(|error| self.refine_unknown_group(propose_error(error)))
     }
 
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
-        let attempt = self.attempts.begin(group, self.about.node);
+        let attempt = self.attempts.begin(group, self.node_info.node);
         let index = self
             .host
             .read_index_within(group, self.request_timeout)
             .await;
         let index = index.inspect(|_| attempt.succeed());
-        index.map_err(|error| self.locate_error(read_error(error)))
+        index.map_err(|error| self.refine_unknown_group(read_error(error)))
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
         // A sealed replica belongs to a deleted group, or was left out by a quorum recovery.
-        if self.records.is_sealed(group, self.about.node) {
-            return Err(self.locate_error(BackendError::UnknownGroup(group)));
+        if self.records.is_sealed(group, self.node_info.node) {
+            return Err(self.refine_unknown_group(BackendError::UnknownGroup(group)));
         }
         match self.events.standing(group) {
-            Standing::Absent => Err(self.locate_error(BackendError::UnknownGroup(group))),
+            Standing::Absent => Err(self.refine_unknown_group(BackendError::UnknownGroup(group))),
             Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
                 Some(members) => read_error(ReadError::Witness(members)),
                 None if self.events.is_in_conflict(group) => {
@@ -218,11 +218,11 @@ impl Backend for HostBackend {
                         (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
                     BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"))
                 }
-                None => without_state(group),
+                None => no_state_error(group),
             }),
             Standing::Replaying | Standing::Current => {
-                let is_fenced = self.host.metrics().fenced.get() != 0; // the log or the store has failed
-                (!is_fenced)
+                let has_storage_failed = self.host.metrics().fenced.get() != 0; // the log or the store has failed
+                (!has_storage_failed)
                     .then_some(FIRST_ENTRY)
                     .ok_or(BackendError::Fenced)
             }
@@ -288,9 +288,9 @@ impl Backend for HostBackend {
     }
 
     fn header_info(&self) -> HeaderInfo {
-        let member_id = u64::from(self.about.node.get());
+        let member_id = u64::from(self.node_info.node.get());
         HeaderInfo {
-            cluster_id: self.about.cluster_id,
+            cluster_id: self.node_info.cluster_id,
             member_id,
         }
     }
@@ -298,7 +298,7 @@ impl Backend for HostBackend {
     /// A group that was created ("founded") with a command format below 2 uses the cluster's id.
     /// A newer group derives its own id, which therefore never changes and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
-        let cluster = self.about.cluster_id;
+        let cluster = self.node_info.cluster_id;
         if self
             .events
             .format(group, |members| members.formats.founded_in())
@@ -307,9 +307,9 @@ impl Backend for HostBackend {
             return cluster;
         }
         // The multiplier is odd, so no two groups of a cluster have the same id.
-        let own =
+        let derived_id =
             (cluster.rotate_left(32) ^ u64::from(group.0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        own.max(1)
+        derived_id.max(1)
     }
 
     fn command_format(&self, group: GroupId) -> u32 {
@@ -364,16 +364,16 @@ impl Backend for HostBackend {
 
     fn attendance(&self, group: GroupId) -> Option<Attendance> {
         let membership = self.events.membership(group)?;
-        let reached = self.events.connected();
+        let connected_peers = self.events.connected();
         let (mut voters, mut connected) = (0, 0);
         for (node, member) in &membership.members {
-            let is_here = *node == self.about.node || reached.contains(node);
+            let is_reachable = *node == self.node_info.node || connected_peers.contains(node);
             match member.role {
                 MemberRole::Voter => voters += 1,
                 MemberRole::Learner => {}
                 MemberRole::Witness => continue, // without data
             }
-            connected += u32::from(is_here);
+            connected += u32::from(is_reachable);
         }
         Some(Attendance { voters, connected })
     }
@@ -409,7 +409,7 @@ impl Backend for HostBackend {
 }
 
 /// Returns the error of a replica that has no usable state.
-fn without_state(group: GroupId) -> BackendError {
+fn no_state_error(group: GroupId) -> BackendError {
     BackendError::Unavailable(format!(
         "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
          node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
@@ -421,7 +421,7 @@ fn propose_error(error: ProposeError) -> BackendError {
         ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
-        ProposeError::Stateless(group) => without_state(group),
+        ProposeError::Stateless(group) => no_state_error(group),
         ProposeError::DiskFull => BackendError::DiskFull,
         ProposeError::Unknown => BackendError::Timeout,
         ProposeError::Fenced(_) => BackendError::Fenced,
@@ -435,7 +435,7 @@ fn read_error(error: ReadError) -> BackendError {
         ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
         ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
         ReadError::Refused(Refusal::Busy) => BackendError::Busy,
-        ReadError::Stateless(group) => without_state(group),
+        ReadError::Stateless(group) => no_state_error(group),
         ReadError::Fenced(_) => BackendError::Fenced,
         ReadError::Stopped => BackendError::Stopped,
         error => BackendError::Unavailable(error.to_string()),

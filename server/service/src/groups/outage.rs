@@ -36,10 +36,10 @@ pub(crate) fn eviction() -> BackendError {
 /// One check serves all streams of a group, so they sleep while the group is healthy.
 /// A Kubernetes cluster alone has about sixty watches, and a node can serve thousands of such clusters.
 #[derive(Debug, Default)]
-pub struct OutageMonitor(Mutex<Watched>);
+pub struct OutageMonitor(Mutex<MonitorState>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct MonitorState {
     groups: BTreeMap<GroupId, Alarm>,
     /// Whether the checking task runs.
     is_running: bool,
@@ -50,7 +50,7 @@ struct Watched {
 struct Alarm {
     signal: Weak<Notify>,
     /// Whether the next check wakes the streams even if the group is in service.
-    is_due: bool,
+    must_notify: bool,
     /// The group's name at the last check.
     name: Option<String>,
 }
@@ -58,7 +58,7 @@ struct Alarm {
 impl Alarm {
     /// Records the group's name. After a change, the next check wakes the streams.
     fn record_name(&mut self, name: Option<String>) {
-        self.is_due |= self.name != name;
+        self.must_notify |= self.name != name;
         self.name = name;
     }
 }
@@ -67,12 +67,12 @@ impl OutageMonitor {
     /// Returns a signal that fires in each [`LOOK_PERIOD`] while the group is out of service.
     /// It also fires once when the group is back, or its name has changed.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
-        let mut watched = this.0.lock();
-        let alarm = watched.groups.entry(group).or_default();
+        let mut state = this.0.lock();
+        let alarm = state.groups.entry(group).or_default();
         alarm.record_name(backend.machine().name(group));
         let signal = alarm.signal.upgrade().unwrap_or_default();
         alarm.signal = Arc::downgrade(&signal);
-        if !std::mem::replace(&mut watched.is_running, true) {
+        if !std::mem::replace(&mut state.is_running, true) {
             tokio::spawn(Self::watch(Arc::clone(this), Arc::downgrade(backend)));
         }
         signal
@@ -88,21 +88,23 @@ impl OutageMonitor {
             if !backend.is_evicting() && check < NODE_CHECKS_PER_PERIOD {
                 continue;
             }
-            let mut watched = this.0.lock();
-            watched.groups.retain(|&group, alarm| {
+            let mut state = this.0.lock();
+            state.groups.retain(|&group, alarm| {
                 let Some(signal) = alarm.signal.upgrade() else {
                     return false;
                 };
                 // `check_news` fails while the replica does not receive the group's new writes.
-                let is_out = backend.check_news(group).is_err() || !backend.has_leader(group);
+                let is_out_of_service =
+                    backend.check_news(group).is_err() || !backend.has_leader(group);
                 alarm.record_name(backend.machine().name(group));
-                if std::mem::replace(&mut alarm.is_due, is_out) || is_out {
+                if std::mem::replace(&mut alarm.must_notify, is_out_of_service) || is_out_of_service
+                {
                     signal.notify_waiters();
                 }
                 true
             });
-            if watched.groups.is_empty() {
-                watched.is_running = false;
+            if state.groups.is_empty() {
+                state.is_running = false;
                 return;
             }
         }
@@ -116,8 +118,8 @@ pub struct Outage(OutageTimer);
 impl Outage {
     /// Records the result of a check. Returns its error if the stream must end: when the outage has lasted too long, the group
     /// has left this node, or the error is an [`eviction`].
-    pub fn look(&mut self, seen: Result<(), BackendError>) -> Result<(), BackendError> {
-        match seen {
+    pub fn look(&mut self, check_result: Result<(), BackendError>) -> Result<(), BackendError> {
+        match check_result {
             Ok(()) => *self = Self::default(),
             Err(BackendError::UnknownGroup(group) | BackendError::Elsewhere(group)) => {
                 return Err(BackendError::Elsewhere(group));

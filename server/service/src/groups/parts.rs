@@ -67,10 +67,11 @@ impl NodeParts {
     /// Returns the total and the free bytes of the data directory's file system.
     /// The previous figures are returned while it hangs.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
-        let account = Arc::clone(self.host.machine().account());
+        let space_account = Arc::clone(self.host.machine().account());
         let query = move || {
-            let volume = account.measure();
-            (volume.capacity_bytes > 0).then_some((volume.capacity_bytes, volume.free_bytes))
+            let file_system = space_account.measure();
+            (file_system.capacity_bytes > 0)
+                .then_some((file_system.capacity_bytes, file_system.free_bytes))
         };
         self.gate.backend().disk_space.ask(query).await
     }
@@ -78,20 +79,20 @@ impl NodeParts {
     /// Returns the command-line flags that name an unusable certificate, key or revocation file.
     /// The node serves with the earlier contents of those files.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
-        let of_api = self
+        let api_flags = self
             .certificates
             .iter()
             .flat_map(Certificates::refused_files);
-        of_api.chain(self.transport.refused_files()).collect()
+        api_flags.chain(self.transport.refused_files()).collect()
     }
 
     /// Returns when the certificates for clients and for peers expire, in seconds since 1970.
     pub fn expiries(&self) -> [Option<i64>; 2] {
         // `Certificates::shown` returns the certificate that the API presents to clients.
-        let shown = [
+        let certificates_in_use = [
             self.certificates.as_ref().map(Certificates::shown),
             self.transport.certificate(),
         ];
-        shown.map(|shown| expiry(&shown?))
+        certificates_in_use.map(|certificate| expiry(&certificate?))
     }
 }

@@ -15,30 +15,33 @@ pub(crate) struct Probe<T>(Mutex<State<T>>);
 
 #[derive(Default)]
 struct State<T> {
-    last: T,
+    last_result: T,
     /// The query that has not finished yet, and the time until which callers wait for it.
-    open: Option<(JoinHandle<T>, Instant)>,
+    running: Option<(JoinHandle<T>, Instant)>,
 }
 
 impl<T: Clone + Send + 'static> Probe<T> {
     /// Runs the query, and returns its result. The previous result is returned while the query hangs.
     pub async fn ask(&self, query: impl FnOnce() -> T + Send + 'static) -> T {
-        let State { last, open } = &mut *self.0.lock().await;
-        let begin = || {
+        let State {
+            last_result,
+            running,
+        } = &mut *self.0.lock().await;
+        let spawn_query = || {
             (
                 tokio::task::spawn_blocking(query),
                 Instant::now() + QUERY_TIMEOUT,
             )
         };
-        let (task, deadline) = open.get_or_insert_with(begin);
+        let (task, deadline) = running.get_or_insert_with(spawn_query);
         if let Ok(result) = timeout_at(*deadline, task).await {
-            *open = None;
+            *running = None;
             match result {
-                Ok(result) => *last = result,
+                Ok(result) => *last_result = result,
                 Err(error) => tracing::warn!(%error, "the file system was not asked"),
             }
         }
-        last.clone()
+        last_result.clone()
     }
 }
 

@@ -49,10 +49,10 @@ pub struct LocalRecords {
     /// The last contact with the directory's leader.
     contact: Mutex<Option<Contact>>,
     /// When a peer last showed records of another history.
-    contradicted: Mutex<Option<Instant>>,
+    contradicted_at: Mutex<Option<Instant>>,
     /// The engine's list of replicas that a quorum recovery has left out.
     /// The engine may learn of a recovery before the records do.
-    shards: OnceLock<Arc<Supervision>>,
+    supervision: OnceLock<Arc<Supervision>>,
     changes: watch::Sender<()>,
     /// Signals only the changes that can revoke a tenant's certificate. Each connection of a tenant waits on it.
     revocations: watch::Sender<()>,
@@ -122,22 +122,22 @@ impl LocalRecords {
 
     /// Records that a peer has records of another history. Returns whether this begins a new conflict.
     pub(crate) fn record_contradiction(&self) -> bool {
-        let last = self.contradicted.lock().replace(Instant::now());
+        let last = self.contradicted_at.lock().replace(Instant::now());
         last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
     }
 
     /// Whether peers have another history, and no leader has confirmed this copy lately.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let is_confirmed = |contact: Contact| now().saturating_sub(contact.at) < CONFLICT_TIME;
-        let contradicted = *self.contradicted.lock();
-        contradicted.is_some_and(|at| at.elapsed() < CONFLICT_TIME)
+        let contradicted_at = *self.contradicted_at.lock();
+        contradicted_at.is_some_and(|at| at.elapsed() < CONFLICT_TIME)
             && !self.contact().is_some_and(is_confirmed)
     }
 
     pub(crate) fn record_contact(&self, contact: Contact) {
-        let mut known = self.contact.lock();
-        if known.is_none_or(|known| known.at <= contact.at) {
-            *known = Some(contact);
+        let mut last_contact = self.contact.lock();
+        if last_contact.is_none_or(|last| last.at <= contact.at) {
+            *last_contact = Some(contact);
         }
     }
 
@@ -184,7 +184,7 @@ impl LocalRecords {
 
     /// Makes the engine stop an outcast (a replica that a quorum recovery has left out) instead of deleting it.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
-        self.shards.get_or_init(|| Arc::clone(supervision));
+        self.supervision.get_or_init(|| Arc::clone(supervision));
         supervision.begin(FIRST_DIRECTORY);
     }
 
@@ -202,13 +202,13 @@ impl LocalRecords {
     pub(crate) async fn keep_saved(self: Arc<Self>) {
         let (mut changes, mut is_saved) = (self.changes(), !self.is_enrolled());
         while !is_saved || changes.changed().await.is_ok() {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let saved = Arc::clone(&self).save(None).await;
             if let (Err(error), true) = (&saved, is_saved) {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
             is_saved = saved.is_ok();
-            tokio::time::sleep(SAVE_PAUSE.max(20 * began.elapsed())).await;
+            tokio::time::sleep(SAVE_PAUSE.max(20 * started_at.elapsed())).await;
         }
     }
 
@@ -235,27 +235,30 @@ impl LocalRecords {
     /// Whether the replica on `node` must never serve again: its group is deleted, or a quorum recovery has left it out.
     pub(crate) fn is_sealed(&self, group: GroupId, node: NodeId) -> bool {
         names::is_stopped(&self.read(), group, node)
-            || self.shards.get().is_some_and(|it| it.is_outcast(group))
+            || self
+                .supervision
+                .get()
+                .is_some_and(|it| it.is_outcast(group))
     }
 
     /// Returns the groups' ports that `node` serves, by the rules of [`names::named`].
-    /// `local` has the ports that are stored in the node's replicas. A group's record takes precedence over them.
+    /// `local_ports` has the ports that are stored in the node's replicas. A group's record takes precedence over them.
     pub(crate) fn ports(
         &self,
         node: NodeId,
-        mut local: BTreeMap<GroupId, u16>,
+        mut local_ports: BTreeMap<GroupId, u16>,
     ) -> BTreeMap<GroupId, u16> {
         let catalog = self.read();
-        local.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
+        local_ports.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
         for (port, groups) in catalog.ports() {
             let is_served = |group: &GroupId| {
                 groups.len() == 1 || names::record_of(&catalog, *group, node).is_some()
             };
             for group in groups.iter().copied().map(GroupId).filter(is_served) {
-                local.entry(group).or_insert(*port);
+                local_ports.entry(group).or_insert(*port);
             }
         }
-        local
+        local_ports
     }
 
     /// Returns the group to which a tenant's certificate grants access.
@@ -294,10 +297,10 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
-            let is_foreign = self
+            let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);
-            let is_known = is_foreign || self.read().group(claim.tenant).is_some();
+            let is_known = is_of_other_directory || self.read().group(claim.tenant).is_some();
             if is_known && self.group_of_tenant(claim).is_err() {
                 return;
             }

@@ -43,9 +43,9 @@ impl Routes {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
-        let mut named = metadata.get_all(GROUP_METADATA).iter();
-        if let Some(value) = named.next() {
-            return match (value.to_str(), named.next()) {
+        let mut values = metadata.get_all(GROUP_METADATA).iter();
+        if let Some(value) = values.next() {
+            return match (value.to_str(), values.next()) {
                 (Ok(text), None) => text.parse().map(Some),
                 (_, _) => Err(Status::invalid_argument(format!(
                     "metadata {GROUP_METADATA} must be given once, as text"
@@ -53,8 +53,8 @@ impl Routes {
             };
         }
         let authority = extensions.get::<Authority>();
-        let named = authority.map(|Authority(authority)| self.in_host(authority));
-        Ok(named.transpose()?.flatten())
+        let selection = authority.map(|Authority(authority)| self.in_host(authority));
+        Ok(selection.transpose()?.flatten())
     }
 
     /// Refuses a host name that looks like a group's, but is outside the group domains.
@@ -63,8 +63,8 @@ impl Routes {
     /// It may also be group 7 on a node that lacks the flag for that domain.
     fn check_outside_domains(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
-        let is_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
-        if !is_group || host.eq_ignore_ascii_case(&self.own) {
+        let looks_like_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
+        if !looks_like_group || host.eq_ignore_ascii_case(&self.own) {
             return Ok(());
         }
         Err(Status::invalid_argument(format!(
@@ -79,7 +79,7 @@ impl Routes {
         let host = host_of(authority);
         let host = host.strip_suffix('.').unwrap_or(host); // a fully qualified name may end with a dot
         let mut domains = self.domains.iter();
-        let Some(name) = domains.find_map(|domain| below(host, domain)) else {
+        let Some(name) = domains.find_map(|domain| strip_domain(host, domain)) else {
             return self.check_outside_domains(host).map(|()| None);
         };
         GroupRef::from_label(name).map(Some)
@@ -111,7 +111,7 @@ pub fn host_of(address: &str) -> &str {
 }
 
 /// Returns the labels before `domain`, if the host name ends with that domain.
-fn below<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
+fn strip_domain<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let (name, end) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
     let name = name.strip_suffix('.')?;
     end.eq_ignore_ascii_case(domain).then_some(name)

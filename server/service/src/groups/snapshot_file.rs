@@ -10,18 +10,18 @@ use tempfile::NamedTempFile;
 /// Writes the backup, followed by its SHA-256. The file gets its name only when it is complete and durable.
 pub fn write<T>(
     path: &Path,
-    backup: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+    write_backup: impl FnOnce(&mut dyn Write) -> io::Result<T>,
 ) -> io::Result<T> {
     let path = std::path::absolute(path)?;
     let parent = path.parent().unwrap_or(&path);
     let mut file = NamedTempFile::new_in(parent)?;
     let mut out = BufWriter::new(&mut file);
-    let outcome = backup(&mut out)?;
+    let outcome = write_backup(&mut out)?;
     out.into_inner()?;
-    let (mut written, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
-    while !written.fill_buf()?.is_empty() {
-        hash.update(written.buffer());
-        written.consume(written.buffer().len());
+    let (mut reader, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
+    while !reader.fill_buf()?.is_empty() {
+        hash.update(reader.buffer());
+        reader.consume(reader.buffer().len());
     }
     file.write_all(&hash.finalize())?;
     file.as_file().sync_all()?;

@@ -39,19 +39,19 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
     if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
         Ok(stored.node)
     } else if stored.is_none() && !settings.join.is_empty() {
-        let own = multiraft_transport::Config {
+        let transport_config = multiraft_transport::Config {
             authentication: authentication(&config.peers)?,
             port: config.raft_port,
             ..multiraft_transport::Config::new(config.cluster_id, seat, u64::MAX)
         };
         if settings.waits_for_cluster {
-            return waiting::wait_for_id(settings, &own).await;
+            return waiting::wait_for_id(settings, &transport_config).await;
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let id = loop {
-            match timeout(ID_TIMEOUT, id_for_seat(&own, settings)).await {
+            match timeout(ID_TIMEOUT, id_for_seat(&transport_config, settings)).await {
                 Ok(Ok(id)) => break id,
-                Ok(Err(status)) if is_final(&status) || began.elapsed() > ID_TIMEOUT => {
+                Ok(Err(status)) if is_final(&status) || started_at.elapsed() > ID_TIMEOUT => {
                     return Err(refused(&status));
                 }
                 Ok(Err(_)) => sleep(RETRY_PAUSE).await,
@@ -76,11 +76,11 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
             path.display()
         ))
     })?;
-    let bound = records
+    let enrolled_incarnation = records
         .read()
         .node(config.node.get())
         .map(|node| node.incarnation);
-    if records.is_enrolled() && bound != Some(log.incarnation()) {
+    if records.is_enrolled() && enrolled_incarnation != Some(log.incarnation()) {
         return Err(NodeError::Enrolment(format!(
             "{} has enrolled another log than that in {}: restore that log, or start with a new --node and an empty data directory",
             path.display(),
@@ -108,11 +108,13 @@ pub(super) async fn enrol_and_sync(
         }
         files.clear()?;
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     while agent.is_joining() && !has_groups {
         match timeout(START_TIMEOUT, agent.try_to_join()).await {
             // `Aborted` means that the id seems to be in use. Peers may still count this node's previous process as connected.
-            Ok(Err(status)) if status.code() == Code::Aborted && began.elapsed() < ID_TIMEOUT => {
+            Ok(Err(status))
+                if status.code() == Code::Aborted && started_at.elapsed() < ID_TIMEOUT =>
+            {
                 sleep(RETRY_PAUSE).await;
             }
             Ok(Err(status)) if is_final(&status) || status.code() == Code::Aborted => {

@@ -61,8 +61,8 @@ pub async fn order(
 ) -> Result<AdoptResponse, NodeError> {
     // This dry run with placeholder ids only validates the request.
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
-    let (files, began) = (SeatFiles(data_dir), Instant::now());
-    let (mut is_ordered, mut can_grow, mut last_seen) = (false, false, began);
+    let (files, started_at) = (SeatFiles(data_dir), Instant::now());
+    let (mut has_written_order, mut can_grow, mut last_seen) = (false, false, started_at);
     let mut reported = String::new();
     let mut report = |reason: &str| {
         if reason != reported {
@@ -76,29 +76,30 @@ pub async fn order(
             let own = multiraft_logdb::stored_identity(&data_dir.join("log"))?;
             let mut catalog = Catalog::default();
             catalog.apply(records);
-            let found = described(
+            let response = init_response(
                 &catalog,
-                own.filter(|_| is_ordered).map(|own| own.node.get()),
+                own.filter(|_| has_written_order).map(|own| own.node.get()),
             );
-            let is_small = catalog
+            let has_few_voters = catalog
                 .directory()
                 .is_some_and(|it| it.nodes.len() < SAFE_VOTERS);
             // `was_done` means that the cluster existed before this order.
-            if found.was_done || !(is_small && can_grow) || began.elapsed() > timeout {
-                return Ok(found);
+            if response.was_done || !(has_few_voters && can_grow) || started_at.elapsed() > timeout
+            {
+                return Ok(response);
             }
             report("the directory is founded, and is adding voters");
             sleep(POLL_INTERVAL).await;
             continue;
         }
         match files.read::<Notice>(WAITING)? {
-            Some(notice) if began.elapsed() > timeout => break notice.obstacle,
+            Some(notice) if started_at.elapsed() > timeout => break notice.obstacle,
             Some(notice) => {
                 (last_seen, can_grow) = (Instant::now(), notice.can_grow);
-                if notice.obstacle != NO_RESPONSE || began.elapsed() > SEAT_TIMEOUT {
+                if notice.obstacle != NO_RESPONSE || started_at.elapsed() > SEAT_TIMEOUT {
                     report(&notice.obstacle);
                 }
-                if !std::mem::replace(&mut is_ordered, true) {
+                if !std::mem::replace(&mut has_written_order, true) {
                     files.write(ORDER, request)?;
                 }
             }
@@ -115,7 +116,7 @@ pub async fn order(
         sleep(POLL_INTERVAL).await;
     };
     Err(NodeError::Enrolment(
-        if files.remove(ORDER)? || !is_ordered {
+        if files.remove(ORDER)? || !has_written_order {
             format!("nothing was founded: {obstacle}")
         } else {
             "the seat has taken the order, but is not enrolled yet: see its log".to_owned()
@@ -125,7 +126,7 @@ pub async fn order(
 
 /// Builds the command's response. `ordered` is the node that got the order.
 /// That node has created the cluster if its record has revision 1.
-fn described(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
+fn init_response(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
     AdoptResponse {
         nodes: catalog.nodes().cloned().collect(),
         groups: catalog.survey().group_count,

@@ -39,7 +39,7 @@ pub(super) async fn listen(
 }
 
 /// Opens an additional listener. A Unix socket that fails is skipped, because some manifests name one in a read-only directory.
-async fn listen_further(
+async fn listen_additional(
     settings: &NodeSettings,
     address: &Listen,
     purpose: Purpose,
@@ -59,39 +59,40 @@ async fn listen_further(
 
 /// Returns the protocols and the TLS mode for one address of an etcd member. An address may be listed with both schemes.
 fn listen_options(member: &EtcdMember, host: &str, port: u16) -> ListenOptions {
-    let is_here = |one: &Listen| one.host == host && one.port == port;
-    let has = |has_tls| {
+    let is_this_address = |one: &Listen| one.host == host && one.port == port;
+    let is_listed = |has_tls| {
         member
             .listeners
             .iter()
-            .any(|one| is_here(one) && one.has_tls == has_tls)
+            .any(|one| is_this_address(one) && one.has_tls == has_tls)
     };
     let mut options = ListenOptions::default();
     options.protocols = Protocols {
         lacks_gateway: member.lacks_gateway,
-        is_http_only: member.http_only.iter().any(is_here),
+        is_http_only: member.http_only.iter().any(is_this_address),
     };
-    (options.is_plain, options.detects_tls) = (has(false), has(false) && has(true));
+    (options.is_plain, options.detects_tls) =
+        (is_listed(false), is_listed(false) && is_listed(true));
     options
 }
 
 /// Configures the API's main listener for an etcd member, and spawns a listener for each of its further client URLs.
 pub(super) async fn open(
     settings: &NodeSettings,
-    port: &mut Listener,
+    api_listener: &mut Listener,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), NodeError> {
     let (Some(member), config) = (settings.mode.member(), &settings.config) else {
         return Ok(());
     };
-    port.options = listen_options(member, &config.api_host, config.api_port);
-    port.options.is_plain &= config.tls.is_some();
-    let mut bound = BTreeSet::from([(&config.api_host, config.api_port)]);
+    api_listener.options = listen_options(member, &config.api_host, config.api_port);
+    api_listener.options.is_plain &= config.tls.is_some();
+    let mut opened_addresses = BTreeSet::from([(&config.api_host, config.api_port)]);
     for address in &member.listeners {
-        if bound.insert((&address.host, address.port))
-            && let Some(listener) = listen_further(settings, address, API).await?
+        if opened_addresses.insert((&address.host, address.port))
+            && let Some(listener) = listen_additional(settings, address, API).await?
         {
-            tasks.spawn(port.extra_listeners().accept(
+            tasks.spawn(api_listener.extra_listeners().accept(
                 listener,
                 listen_options(member, &address.host, address.port),
             ));
@@ -110,13 +111,13 @@ pub(super) async fn serve_metrics(
         port,
         has_tls: false,
     });
-    let further = settings
+    let member_addresses = settings
         .mode
         .member()
         .map_or(&[][..], |member| &member.metrics);
     let mut tasks = Vec::new();
-    for address in own.iter().chain(further) {
-        if let Some(listener) = listen_further(settings, address, METRICS).await? {
+    for address in own.iter().chain(member_addresses) {
+        if let Some(listener) = listen_additional(settings, address, METRICS).await? {
             let tls = page.node.certificates.clone().filter(|_| address.has_tls);
             tasks.push(tokio::spawn(metrics::serve_with(
                 listener,

@@ -98,8 +98,8 @@ impl Node {
         self.parts.transport.end_isolation(); // a new member has no cluster to leave
         match entry {
             Entry::Found(members) => {
-                let begun = host.bootstrap(group, convert::founding(members)).await;
-                begun.map_err(|error| convert::bootstrap_status(&error))
+                let bootstrapped = host.bootstrap(group, convert::founding(members)).await;
+                bootstrapped.map_err(|error| convert::bootstrap_status(&error))
             }
             Entry::Join(members) => self.join(members).await,
             Entry::Restore(members, file) => self.restore(members, file).await,
@@ -115,7 +115,7 @@ impl Node {
             return Ok(());
         };
         let lacks_vote =
-            status.member_role == Some(MemberRole::Learner) && self.is_invited_to_vote();
+            status.member_role == Some(MemberRole::Learner) && self.was_added_as_voter();
         if status.is_joining || lacks_vote {
             self.join(status.membership).await?;
         }
@@ -123,7 +123,7 @@ impl Node {
     }
 
     /// Whether `MemberAdd` has added this member as a voter. The node id encodes that ("invitation").
-    fn is_invited_to_vote(&self) -> bool {
+    fn was_added_as_voter(&self) -> bool {
         Invitation::of(self.parts.about.node.get()) == Some(Invitation::Voter)
     }
 
@@ -131,7 +131,7 @@ impl Node {
         let mut members = members.members;
         if let Some(own) = members
             .get_mut(&self.parts.about.node)
-            .filter(|_| self.is_invited_to_vote())
+            .filter(|_| self.was_added_as_voter())
         {
             own.role = MemberRole::Voter;
         }
@@ -162,12 +162,12 @@ impl Node {
     /// Scripts take the first such line as proof of membership, so the caller waits for [`Self::serving`] first.
     #[doc(hidden)]
     pub async fn log_connections(&self) {
-        let mut before = BTreeSet::new();
+        let mut previously_connected = BTreeSet::new();
         loop {
-            let now = BTreeSet::from_iter(self.parts.events.connected());
+            let connected = BTreeSet::from_iter(self.parts.events.connected());
             for (peers, change) in [
-                (now.difference(&before), "established"),
-                (before.difference(&now), "lost"),
+                (connected.difference(&previously_connected), "established"),
+                (previously_connected.difference(&connected), "lost"),
             ] {
                 for peer in peers {
                     tracing::info!(
@@ -176,16 +176,16 @@ impl Node {
                     );
                 }
             }
-            before = now;
+            previously_connected = connected;
             tokio::time::sleep(CONNECTIONS_PERIOD).await;
         }
     }
 
     /// Returns when this member was removed from the group.
     pub async fn removed(&self) {
-        let alarm = self.parts.gate.alarm(EtcdMember::GROUP);
+        let group_changed = self.parts.gate.alarm(EtcdMember::GROUP);
         loop {
-            let notified = alarm.notified();
+            let notified = group_changed.notified();
             if self.was_removed() {
                 return;
             }

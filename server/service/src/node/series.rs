@@ -31,9 +31,9 @@ impl EncodeMetric for Syncs {
 /// Returns a registry with all these metrics, under the prefix `multiraft`.
 pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn Disk) -> Registry {
     let mut registry = Registry::default();
-    let own = registry.sub_registry_with_prefix("multiraft");
-    node.log.metrics().register(own);
-    own.register(
+    let prefixed = registry.sub_registry_with_prefix("multiraft");
+    node.log.metrics().register(prefixed);
+    prefixed.register(
         "log_entries",
         "Entries that became durable",
         node.log.durable_entries(),
@@ -43,18 +43,18 @@ pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn
         ("store", node.host.machine().sync_counter()),
         ("snapshots", snapshots.sync_counter()),
     ]);
-    own.register("fsyncs", "Syncs of files and directories", syncs);
-    node.gate.tenants().register(own);
-    snapshots.metrics().register(own);
-    node.transport.metrics().register(own);
-    own.register(
+    prefixed.register("fsyncs", "Syncs of files and directories", syncs);
+    node.gate.tenants().register(prefixed);
+    snapshots.metrics().register(prefixed);
+    node.transport.metrics().register(prefixed);
+    prefixed.register(
         "transport_heartbeats_per_frame",
         "Heartbeats that share a frame",
         node.transport.heartbeats_per_frame(),
     );
-    node.host.metrics().register(own);
+    node.host.metrics().register(prefixed);
     if let Some(queue) = LogQueue::of_process() {
-        queue.register(own);
+        queue.register(prefixed);
     }
     registry
 }

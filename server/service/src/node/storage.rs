@@ -26,7 +26,8 @@ pub(super) async fn open(
         let log = LogDb::open_with(disk, options)?;
         create_private_dir(&dir)?;
         // A custom `Disk` reports no capacity, and may keep its files outside the log's directory.
-        let is_shared = log.account().volume().capacity_bytes > 0 && is_one_volume(&log_dir, &dir);
+        let is_shared =
+            log.account().volume().capacity_bytes > 0 && is_same_file_system(&log_dir, &dir);
         let account = is_shared.then(|| Arc::clone(log.account()));
         let machine = KvMachine::open_sharing(&dir, member, memory_bytes, account);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
@@ -49,7 +50,7 @@ pub(super) async fn open_snapshots(
     let state_bytes = move |group| machine.upgrade().map_or(0, |it| it.bytes_now(group));
     let opened = tokio::task::spawn_blocking(move || {
         create_private_dir(&dir)?;
-        if is_one_volume(&dir, &store_dir) {
+        if is_same_file_system(&dir, &store_dir) {
             SnapshotDir::open_beside_store(&dir, incarnation, account, state_bytes)
         } else {
             SnapshotDir::open_dir(&dir, incarnation)
@@ -58,7 +59,7 @@ pub(super) async fn open_snapshots(
     Ok(opened.await??)
 }
 
-fn is_one_volume(one: &Path, other: &Path) -> bool {
+fn is_same_file_system(one: &Path, other: &Path) -> bool {
     let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
     device(one) == device(other)
 }

@@ -91,10 +91,10 @@ async fn ask_for_id(
 ) -> Result<NodeId, NodeError> {
     let mut attempts = 0;
     loop {
-        let asked = timeout(ID_TIMEOUT, id_for_seat(own, settings))
+        let response = timeout(ID_TIMEOUT, id_for_seat(own, settings))
             .await
             .unwrap_or(Ok(0));
-        match asked.and_then(|id| {
+        match response.and_then(|id| {
             NodeId::new(id)
                 .ok_or_else(|| Status::unavailable("no node of --join has given one in time"))
         }) {
@@ -125,8 +125,8 @@ async fn accept_order(
         let Some(mut request) = order else {
             continue;
         };
-        let (listed, join) = (settings.join.len(), contacts(settings).await);
-        match founding(seat, listed, &join_all(join.iter().map(ask_seat)).await) {
+        let (join_count, join) = (settings.join.len(), contacts(settings).await);
+        match founding(seat, join_count, &join_all(join.iter().map(ask_seat)).await) {
             Founding::Found(own) => {
                 if files.take_order()? {
                     request.host.clone_from(&join[own].host);
@@ -152,7 +152,7 @@ async fn accept_order(
 
 /// Sends `REQUEST` to an address. Returns `None` unless a waiting seat responds.
 async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
-    let asking = async {
+    let exchange = async {
         let mut stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
         stream.write_all(&REQUEST).await?;
         read_magic(&mut stream, RESPONSE).await?;
@@ -161,7 +161,7 @@ async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
             is_candidate: stream.read_u8().await? != 0,
         })
     };
-    timeout(CONNECTION_TIME, asking).await.ok()?.ok()
+    timeout(CONNECTION_TIME, exchange).await.ok()?.ok()
 }
 
 async fn respond_to_seat(
@@ -177,8 +177,8 @@ async fn respond_to_seat(
 }
 
 async fn read_magic(stream: &mut TcpStream, magic: [u8; 8]) -> io::Result<()> {
-    let is_there = stream.read_u64_le().await?.to_le_bytes() == magic;
-    is_there
+    let is_expected = stream.read_u64_le().await?.to_le_bytes() == magic;
+    is_expected
         .then_some(())
         .ok_or(io::ErrorKind::InvalidData.into())
 }
@@ -209,14 +209,14 @@ async fn serve<F: Future<Output = io::Result<()>>>(
     let Some(listener) = listener else {
         return std::future::pending().await;
     };
-    let mut open = FuturesUnordered::new();
+    let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
-            accepted = listener.accept(), if open.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => open.push(timeout(CONNECTION_TIME, respond(stream))),
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok((stream, _)) => connections.push(timeout(CONNECTION_TIME, respond(stream))),
                 Err(_) => sleep(RETRY_PAUSE).await,
             },
-            Some(_) = open.next() => {}
+            Some(_) = connections.next() => {}
         }
     }
 }

@@ -42,19 +42,19 @@ impl Operations {
             return Err(url_exists());
         }
         let mut joining = tokio::spawn(join(new, group, convert::member_configs(&membership)));
-        let is_member =
+        let membership_wait =
             self.request_until(group, || {}, |s| s.membership.members.contains_key(&node));
-        let is_listed = async {
-            let listed = is_member.await;
+        let membership_and_role_wait = async {
+            let listed = membership_wait.await;
             tokio::time::sleep(ROLE_TIMEOUT).await;
             listed
         };
         tokio::select! {
             joined = &mut joining => {
                 let joined = joined.map_err(|error| Status::internal(error.to_string()))?;
-                joined.map_err(refused)?;
+                joined.map_err(join_error_status)?;
             }
-            listed = is_listed => drop(listed?),
+            listed = membership_and_role_wait => drop(listed?),
         }
         // This node may be the last to apply the change.
         self.request_until(group, || {}, |s| s.membership.members.contains_key(&node))
@@ -69,18 +69,18 @@ impl Operations {
         if about.has_tls || gate.backend().access().is_some() || gate.mode().member().is_some() {
             return None;
         }
-        let known = self.node.events.node_at(address);
-        let clients = self.node.transport.client_addresses();
-        let api = known
-            .and_then(|node| clients.get(&node))
+        let known_node = self.node.events.node_at(address);
+        let client_addresses = self.node.transport.client_addresses();
+        let api = known_node
+            .and_then(|node| client_addresses.get(&node))
             .unwrap_or(address)
             .to_string();
         let options = Options::default();
-        let met = tokio::time::timeout(
+        let connecting = tokio::time::timeout(
             IDENTIFY_TIMEOUT,
             NewMember::meet(&api, &options, None, role),
         );
-        met.await.ok()?.ok()
+        connecting.await.ok()?.ok()
     }
 
     /// Adds a learner for a node that has not started yet. Its random node id encodes the role that it is to get ([`Invitation`]).
@@ -152,7 +152,7 @@ pub(crate) fn url_exists() -> Status {
     Status::failed_precondition("etcdserver: Peer URLs already exists")
 }
 
-fn refused(failure: Error) -> Status {
+fn join_error_status(failure: Error) -> Status {
     match failure {
         Error::Status { status, .. } => *status,
         other => Status::unavailable(format!(

@@ -46,14 +46,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A client that moved one part a minute would otherwise hold its permit for days.
 const MIN_RATE: u64 = 128 << 10;
 
-type Parts = mpsc::Sender<Result<SnapshotResponse, Status>>;
+type PartSender = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// The permits of a transfer, under the node's limit and under its group's limit.
 type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-/// Whether a transfer that has moved `bytes` in the time `taken` is too slow.
-fn is_too_slow(taken: Duration, bytes: u64) -> bool {
-    taken > STALL_TIMEOUT + Duration::from_secs(bytes / MIN_RATE)
+/// Whether a transfer that has moved `bytes` in the time `elapsed` is too slow.
+fn is_too_slow(elapsed: Duration, bytes: u64) -> bool {
+    elapsed > STALL_TIMEOUT + Duration::from_secs(bytes / MIN_RATE)
 }
 
 /// A group's backup, and the state of the replica that it comes from.
@@ -123,7 +123,7 @@ impl Operations {
             let exported = backup
                 .map_err(|error| unreadable(error.is_damage(), error.to_string()))
                 .and_then(|backup| {
-                    let mut out = Outgoing::new(&sender, &backup);
+                    let mut out = ExportWriter::new(&sender, &backup);
                     let written = backup.write_to(&mut out).and_then(|()| out.end());
                     written.map_err(|error| {
                         unreadable(error.kind() == ErrorKind::InvalidData, error.to_string())
@@ -138,16 +138,17 @@ impl Operations {
     }
 
     fn acquire_permits(&self, group: GroupId) -> Result<BackupPermit, Status> {
-        let taken = |count, whose| {
+        let limit_error = |count, whose| {
             Status::resource_exhausted(format!(
                 "{count} copies {whose} are on their way from or to this node: try again when one is done"
             ))
         };
         let limit = &self.node.gate.admission.backups;
         let of_group = limit.group.try_take(group);
-        let of_group = of_group.ok_or_else(|| taken(MAX_BACKUPS_PER_GROUP, "of the group"))?;
+        let of_group =
+            of_group.ok_or_else(|| limit_error(MAX_BACKUPS_PER_GROUP, "of the group"))?;
         let permit = limit.node.try_take(());
-        let permit = permit.ok_or_else(|| taken(MAX_BACKUPS, "of groups"))?;
+        let permit = permit.ok_or_else(|| limit_error(MAX_BACKUPS, "of groups"))?;
         Ok((permit, of_group))
     }
 
@@ -164,9 +165,11 @@ impl Operations {
         &self,
         mut parts: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
-        let first = next(&mut parts).await?.unwrap_or_default();
+        let first = next_request(&mut parts).await?.unwrap_or_default();
         let part = match (first.part, &first.options) {
-            (None, Some(_)) => next(&mut parts).await?.and_then(|second| second.part),
+            (None, Some(_)) => next_request(&mut parts)
+                .await?
+                .and_then(|second| second.part),
             (part, _) => part,
         };
         let options = first.options.unwrap_or_default();
@@ -176,7 +179,7 @@ impl Operations {
             ));
         };
         let (group, membership) = convert::group(Some(config))?;
-        let feed = async move |sender| pump(&mut parts, sender).await;
+        let feed = async move |sender| forward_parts(&mut parts, sender).await;
         self.import_from(group, membership, options, feed).await
     }
 
@@ -224,7 +227,7 @@ impl Operations {
         let (done, response) = oneshot::channel();
         let name = Some(options.name).filter(|name| !name.is_empty());
         let backend = self.node.gate.backend();
-        let view = Upload {
+        let upload = Upload {
             parts: receiver,
             claim: self.node.host.machine().account().hold(0),
             dir: PathBuf::from(&self.node.about.data_dir),
@@ -245,7 +248,7 @@ impl Operations {
             group,
             convert::founding(membership),
             BEGINNING,
-            Box::new(view),
+            Box::new(upload),
         );
         let (imported, ()) = tokio::join!(importing, feed(sender));
         imported.map_err(|error| convert::import_status(&error))?;
@@ -281,26 +284,26 @@ impl Operations {
 }
 
 /// A writer that sends an export to its client in parts. It blocks its thread.
-struct Outgoing<'a> {
-    to: &'a Parts,
+struct ExportWriter<'a> {
+    to: &'a PartSender,
     part: Vec<u8>,
     /// The number of bytes that were not sent yet.
     remaining: u64,
     /// The number of bytes that were sent.
     sent: u64,
-    began: Instant,
+    started_at: Instant,
     revision: i64,
     hasher: Sha256,
 }
 
-impl<'a> Outgoing<'a> {
-    fn new(to: &'a Parts, backup: &backup::Backup) -> Self {
+impl<'a> ExportWriter<'a> {
+    fn new(to: &'a PartSender, backup: &backup::Backup) -> Self {
         Self {
             to,
             part: Vec::with_capacity(PART_BYTES),
             remaining: backup.bytes(),
             sent: 0,
-            began: Instant::now(),
+            started_at: Instant::now(),
             revision: backup.revision(),
             hasher: Sha256::new(),
         }
@@ -311,7 +314,7 @@ impl<'a> Outgoing<'a> {
         self.hasher.update(&part);
         self.remaining -= part.len() as u64;
         self.sent += part.len() as u64;
-        if is_too_slow(self.began.elapsed(), self.sent) {
+        if is_too_slow(self.started_at.elapsed(), self.sent) {
             return Err(io::Error::other("the copy is taken too slowly"));
         }
         self.send(part)
@@ -342,7 +345,7 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-impl Write for Outgoing<'_> {
+impl Write for ExportWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PART_BYTES - self.part.len());
         self.part.extend_from_slice(&bytes[..taken]);
@@ -357,7 +360,9 @@ impl Write for Outgoing<'_> {
     }
 }
 
-async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportRequest>, Status> {
+async fn next_request(
+    parts: &mut Streaming<ImportRequest>,
+) -> Result<Option<ImportRequest>, Status> {
     let next = tokio::time::timeout(STALL_TIMEOUT, parts.next()).await;
     let next = next.map_err(|_| {
         Status::deadline_exceeded(format!("no part of the import came for {STALL_TIMEOUT:?}"))
@@ -366,10 +371,10 @@ async fn next(parts: &mut Streaming<ImportRequest>) -> Result<Option<ImportReque
 }
 
 /// Forwards the uploaded parts to `to`, followed by `None` if the upload is complete.
-async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
-    let (began, mut bytes) = (Instant::now(), 0);
+async fn forward_parts(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
+    let (started_at, mut bytes) = (Instant::now(), 0);
     loop {
-        let request = next(parts).await;
+        let request = next_request(parts).await;
         let data = match request.map(|request| request?.part) {
             Ok(Some(Part::Data(data))) => Some(data),
             Ok(None) => None,
@@ -380,7 +385,7 @@ async fn pump(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<
             }
         };
         bytes += data.as_ref().map_or(0, |data| data.len() as u64);
-        if is_too_slow(began.elapsed(), bytes) {
+        if is_too_slow(started_at.elapsed(), bytes) {
             tracing::warn!(bytes, "an import was cut off: it came too slowly");
             return;
         }

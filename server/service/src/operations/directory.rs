@@ -39,7 +39,9 @@ impl Operations {
         let catalog = self.node.gate.backend().catalog();
         // A copy that may be stale cannot prove that a group does not exist.
         let find = |group: &String| match (catalog.find(group), &confirmed) {
-            (Err(status), Err(doubt)) if status.code() == Code::NotFound => Err(doubt.clone()),
+            (Err(status), Err(confirm_error)) if status.code() == Code::NotFound => {
+                Err(confirm_error.clone())
+            }
             (found, _) => found.cloned(),
         };
         let is_listed = |group: &&GroupRecord| {

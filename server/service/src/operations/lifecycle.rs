@@ -66,8 +66,8 @@ impl Lifecycle {
     pub async fn bootstrap(&self, mut groups: Groups, mode: BootstrapMode) -> Refusals {
         let check =
             |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
-        let taken: Refusals = groups.iter().filter_map(check).collect();
-        groups.retain(|(group, _)| taken.iter().all(|(other, _)| other != group));
+        let rejected_ids: Refusals = groups.iter().filter_map(check).collect();
+        groups.retain(|(group, _)| rejected_ids.iter().all(|(other, _)| other != group));
         let is_new = |(group, _): &(GroupId, _)| self.events.term(*group).is_none();
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
         let failed = self.host.bootstrap_all(groups.clone()).await;
@@ -92,7 +92,7 @@ impl Lifecycle {
             self.agent().into_iter().for_each(Agent::wake_steward);
             refused = refusals(&failed, convert::bootstrap_status);
         }
-        refused.into_iter().chain(taken).collect()
+        refused.into_iter().chain(rejected_ids).collect()
     }
 
     /// Joins a group, and waits until this node has its role.
@@ -143,8 +143,8 @@ impl Lifecycle {
         let mut is_last = false;
         // A replica whose log conflicts with those of its peers leaves without a membership change, and its node may not reach the
         // directory.
-        let asks_group = members.is_some() && !self.events.is_in_conflict(group);
-        if let Some(agent) = self.agent().filter(|_| asks_group) {
+        let changes_membership = members.is_some() && !self.events.is_in_conflict(group);
+        if let Some(agent) = self.agent().filter(|_| changes_membership) {
             // Pinning stops the directory's planner from choosing the group's members.
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;

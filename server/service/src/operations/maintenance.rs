@@ -21,8 +21,8 @@ impl Operations {
             )));
         }
         let applied = status.applied;
-        let ask = || self.node.host.make_snapshot(group);
-        self.request_until(group, ask, |s| s.snapshot >= applied)
+        let request = || self.node.host.make_snapshot(group);
+        self.request_until(group, request, |s| s.snapshot >= applied)
             .await
     }
 
@@ -32,13 +32,15 @@ impl Operations {
     /// Returns the first index that remains.
     pub async fn compact(&self, group: GroupId) -> Result<Index, Status> {
         let status = self.group(group).await?;
-        let end = if status.member_role == Some(MemberRole::Witness) {
+        let last_compacted = if status.member_role == Some(MemberRole::Witness) {
             status.applied
         } else {
             self.snapshot_of(group).await?.snapshot
         };
-        let ask = || self.node.host.compact(group, end);
-        let status = self.request_until(group, ask, |s| s.first > end).await?;
+        let request = || self.node.host.compact(group, last_compacted);
+        let status = self
+            .request_until(group, request, |s| s.first > last_compacted)
+            .await?;
         Ok(status.first)
     }
 

@@ -45,7 +45,7 @@ impl Operations {
         let advice = "it has no data. Remove it, then have it join as a member";
         let role = self.role_with_data(group, node, advice).await?;
         let is_voter = |m: &Membership| role_of(m, node) == Some(MemberRole::Voter);
-        let change = one(Change::Voter(node));
+        let change = single_change(Change::Voter(node));
         let members = self.try_change(group, change, is_voter, on_refusal).await?;
         if role == MemberRole::Learner
             && let Some(counts) = self.node.gate.counts(group)
@@ -59,18 +59,18 @@ impl Operations {
     pub async fn demote(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         let advice = "it has no data to observe with. Remove it, then have it join as an observer";
         self.role_with_data(group, node, advice).await?;
-        self.lead_without(group, node).await?;
+        self.prepare_to_lose_vote(group, node).await?;
         let is_learner = |m: &Membership| role_of(m, node) == Some(MemberRole::Learner);
-        let change = one(Change::Learner(node));
+        let change = single_change(Change::Learner(node));
         self.change(group, change, is_learner).await
     }
 
     pub async fn remove(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         if self.role(group, node).await?.is_some() {
-            self.lead_without(group, node).await?;
+            self.prepare_to_lose_vote(group, node).await?;
         }
         let is_gone = |m: &Membership| !m.members.contains_key(&node);
-        let change = one(Change::Remove(node));
+        let change = single_change(Change::Remove(node));
         self.change(group, change, is_gone).await
     }
 
@@ -83,13 +83,13 @@ impl Operations {
     ) -> Result<Vec<MemberConfig>, Status> {
         let change = ConfChange {
             addresses: BTreeMap::from([(node, address.clone())]),
-            ..one(Change::Update(node))
+            ..single_change(Change::Update(node))
         };
-        let is_there = move |m: &Membership| {
+        let has_address = move |m: &Membership| {
             let member = m.members.get(&node);
             member.is_none_or(|member| member.address == address)
         };
-        self.change(group, change, is_there).await
+        self.change(group, change, has_address).await
     }
 
     async fn role(&self, group: GroupId, node: NodeId) -> Result<Option<MemberRole>, Status> {
@@ -115,7 +115,7 @@ impl Operations {
     }
 
     /// Prepares for `node` to lose its vote: checks that another voter can lead, and transfers the leadership if `node` has it.
-    async fn lead_without(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
+    async fn prepare_to_lose_vote(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let status = self.group(group).await?;
         let is_successor =
             |id: &NodeId| *id != node && convert::role_in(&status, *id) == Some(MemberRole::Voter);
@@ -136,14 +136,18 @@ impl Operations {
             return Ok(());
         }
         // Connected voters are preferred. A dead one would not take over, and clients would wait for the transfer.
-        let mut reached = self.node.events.connected();
-        reached.push(self.node.about.node);
-        let alive: Vec<NodeId> = successors
+        let mut reachable = self.node.events.connected();
+        reachable.push(self.node.about.node);
+        let reachable_successors: Vec<NodeId> = successors
             .iter()
             .copied()
-            .filter(|id| reached.contains(id))
+            .filter(|id| reachable.contains(id))
             .collect();
-        let successors = if alive.is_empty() { successors } else { alive };
+        let successors = if reachable_successors.is_empty() {
+            successors
+        } else {
+            reachable_successors
+        };
         match best_successor(&status, &successors) {
             Some(successor) => self.transfer_and_wait(group, successor).await.map(drop),
             None => Ok(()),
@@ -169,7 +173,7 @@ impl Operations {
         on_refusal: OnRefusal,
     ) -> Result<Vec<MemberConfig>, Status> {
         let (mut reason, mut refusals) = (None, 0);
-        let asking = async {
+        let attempts = async {
             loop {
                 let membership = self.group(group).await?.membership;
                 if is_done(&membership) && membership.joint.is_none() {
@@ -200,8 +204,8 @@ impl Operations {
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
         };
-        let asked = tokio::time::timeout(OPERATION_TIMEOUT, asking).await;
-        asked.unwrap_or_else(|_| {
+        let outcome = tokio::time::timeout(OPERATION_TIMEOUT, attempts).await;
+        outcome.unwrap_or_else(|_| {
             let reason = reason.unwrap_or_else(|| "the leader did not answer".to_owned());
             Err(Status::unavailable(format!(
                 "the members of group {group} were not changed: {reason}"
@@ -218,7 +222,7 @@ impl Operations {
         let survivors = request.survivors.iter().copied().map(convert::node_id);
         let survivors = survivors.collect::<Result<BTreeSet<NodeId>, Status>>()?;
         // The recovery is refused if the replica has changed since the operator inspected it.
-        let seen = Seen {
+        let inspected_log = Seen {
             membership: Index(request.membership_index),
             last: (Index(request.last_index), Term(request.last_term)),
         };
@@ -231,8 +235,12 @@ impl Operations {
             &survivors,
         )?;
         self.agent.check_recovery(group, request.survivors).await?;
-        let begun = self.node.host.recover(group, survivors.clone(), seen).await;
-        begun.map_err(|error| convert::recover_status(&error))?;
+        let started = self
+            .node
+            .host
+            .recover(group, survivors.clone(), inspected_log)
+            .await;
+        started.map_err(|error| convert::recover_status(&error))?;
         let is_done = |status: &GroupStatus| {
             status.leader == Some(node)
                 && status.membership.joint.is_none()
@@ -254,7 +262,7 @@ impl Operations {
     }
 }
 
-fn one(change: Change) -> ConfChange {
+fn single_change(change: Change) -> ConfChange {
     ConfChange::new(Transition::Auto, vec![change])
 }
 

@@ -72,7 +72,7 @@ impl Operations {
     async fn request_until(
         &self,
         group: GroupId,
-        ask: impl Fn(),
+        send_request: impl Fn(),
         is_done: impl Fn(&GroupStatus) -> bool,
     ) -> Result<GroupStatus, Status> {
         let polling = async {
@@ -83,26 +83,26 @@ impl Operations {
                     return Ok(status);
                 }
                 if polls == 0 {
-                    ask();
+                    send_request();
                 }
                 polls = (polls + 1) % POLLS_PER_REQUEST;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let too_long = |_| {
+        let timeout_error = |_| {
             Status::unavailable(format!(
                 "group {group} did not get there: look at its status"
             ))
         };
         tokio::time::timeout(OPERATION_TIMEOUT, polling)
             .await
-            .map_err(too_long)?
+            .map_err(timeout_error)?
     }
 
     /// Transfers a group's leadership to `to`, and waits until that node leads.
     async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
-        let ask = || self.node.host.transfer_leadership(group, to);
-        self.request_until(group, ask, |s| s.leader == Some(to))
+        let send_request = || self.node.host.transfer_leadership(group, to);
+        self.request_until(group, send_request, |s| s.leader == Some(to))
             .await
     }
 }

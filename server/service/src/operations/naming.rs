@@ -29,9 +29,9 @@ impl Operations {
             };
             self.agent.update_local(group, request).await?;
         }
-        let mut called = self.node.host.machine().groups_named(&name);
-        called.retain(|_| !self.agent.is_enrolled()); // the directory has already checked the name
-        if let Some(other) = called.into_iter().find(|other| *other != group) {
+        let mut groups_with_name = self.node.host.machine().groups_named(&name);
+        groups_with_name.retain(|_| !self.agent.is_enrolled()); // the directory has already checked the name
+        if let Some(other) = groups_with_name.into_iter().find(|other| *other != group) {
             return Err(Status::already_exists(format!(
                 "group {other} is called {name} already: clients would not know which one they mean"
             )));

@@ -23,7 +23,7 @@ impl Operations {
         if ports.get(&group).copied().unwrap_or(0) == port {
             return Ok(());
         }
-        if let Some((other, _)) = ports.iter().find(|(_, taken)| **taken == port) {
+        if let Some((other, _)) = ports.iter().find(|(_, used_port)| **used_port == port) {
             return Err(Status::already_exists(format!(
                 "group {other} has port {port} already"
             )));
@@ -48,14 +48,14 @@ impl Operations {
 
     /// Refuses a port that this node cannot open. Groups' ports may use at most half of the file descriptors for clients.
     pub(super) async fn try_port(&self, port: u16) -> Result<(), Status> {
-        let (backend, most) = (self.node.gate.backend(), files_for_clients() / 2);
-        if backend.ports().len() >= most {
+        let (backend, max_ports) = (self.node.gate.backend(), files_for_clients() / 2);
+        if backend.ports().len() >= max_ports {
             return Err(Status::failed_precondition(format!(
-                "node {} has open files for only {most} group ports: raise its limit (LimitNOFILE, ulimit -n)",
+                "node {} has open files for only {max_ports} group ports: raise its limit (LimitNOFILE, ulimit -n)",
                 self.node.about.node
             )));
         }
-        let bound = backend.listen(port).await;
-        bound.map(drop).map_err(Status::failed_precondition)
+        let listener = backend.listen(port).await;
+        listener.map(drop).map_err(Status::failed_precondition)
     }
 }

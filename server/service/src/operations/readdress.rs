@@ -30,12 +30,12 @@ impl Operations {
         wanted: &Membership,
         timeout: Duration,
     ) -> Result<(), Status> {
-        let present = self.group(group).await?.membership;
-        if !roles(&present).eq(roles(wanted)) {
+        let current = self.group(group).await?.membership;
+        if !roles(&current).eq(roles(wanted)) {
             return Err(convert::bootstrap_status(&BootstrapError::Exists(group)));
         }
         let addresses: BTreeMap<_, _> = (wanted.members.iter())
-            .filter(|(node, member)| present.members.get(node) != Some(member))
+            .filter(|(node, member)| current.members.get(node) != Some(member))
             .map(|(node, member)| (*node, member.address.clone()))
             .collect();
         // An old call that is repeated after a node has moved must not bring the old address back.
@@ -52,7 +52,9 @@ impl Operations {
             addresses,
             ..ConfChange::new(Transition::Auto, updates)
         };
-        let changing = self.change(group, change, |now| now.members == wanted.members);
+        let changing = self.change(group, change, |membership| {
+            membership.members == wanted.members
+        });
         match tokio::time::timeout(timeout.min(QUORUM_TIMEOUT), changing).await {
             Ok(changed) => changed.map(drop),
             Err(_) => Err(Status::unavailable(format!(

@@ -21,12 +21,12 @@ const REVISION_TIMEOUT: Duration = Duration::from_millis(100);
 impl Operations {
     /// Returns the group with this name. If the group has left this node, the error carries its id.
     fn group_named(&self, name: String) -> Result<GroupId, Status> {
-        let once = self.node.host.machine().group_once_named(&name);
+        let former_group = self.node.host.machine().group_once_named(&name);
         let found = self.node.gate.find(GroupRef::Name(name));
         found.map_err(|error| {
             let is_unknown = matches!(error, BackendError::UnknownName(_));
             let refusal = Status::from(error);
-            match once.filter(|_| is_unknown) {
+            match former_group.filter(|_| is_unknown) {
                 Some(group) => with_group_id(group, refusal),
                 None => refusal,
             }
@@ -51,28 +51,28 @@ impl Operations {
         };
         let space = self.node.log_space().await;
         let ports = self.node.gate.backend().ports();
-        let shown = groups.iter().map(|group| {
+        let api_statuses = groups.iter().map(|group| {
             let log_bytes = space.groups.get(&group.group).copied();
             let name = self.node.host.machine().name(group.group);
-            let mut shown = convert::group_status(
+            let mut api_status = convert::group_status(
                 group,
                 log_bytes.unwrap_or_default(),
                 name.unwrap_or_default(),
             );
-            shown.revision = revision.unwrap_or(0);
-            if shown.role() != Role::Witness {
-                shown.size_bytes = Some(self.node.host.machine().bytes_now(group.group));
-                shown.quota_bytes = Some(self.node.gate.backend().group_quota(group.group));
+            api_status.revision = revision.unwrap_or(0);
+            if api_status.role() != Role::Witness {
+                api_status.size_bytes = Some(self.node.host.machine().bytes_now(group.group));
+                api_status.quota_bytes = Some(self.node.gate.backend().group_quota(group.group));
             }
             if let Some(&port) = ports.get(&group.group) {
-                shown.port = port.into();
+                api_status.port = port.into();
                 match self.node.gate.backend().port_state(group.group, port) {
-                    Some(Ok(address)) => shown.port_address = address,
-                    Some(Err(failure)) => shown.port_failure = failure,
+                    Some(Ok(address)) => api_status.port_address = address,
+                    Some(Err(failure)) => api_status.port_failure = failure,
                     None => {}
                 }
             }
-            shown
+            api_status
         });
         let members = groups.iter().flat_map(|group| &group.membership.members);
         let others = members.filter(|(node, _)| **node != self.node.about.node);
@@ -87,7 +87,7 @@ impl Operations {
             api_address: self.node.about.api_address.clone(),
             raft_address: self.node.about.raft_address.clone(),
             data_dir: self.node.about.data_dir.clone(),
-            groups: shown.collect(),
+            groups: api_statuses.collect(),
             peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
             condition: NodeCondition::from(self.node.judge().condition()).into(),
@@ -97,7 +97,7 @@ impl Operations {
     /// Returns the revision of a replica that has its state.
     /// It waits only briefly for a group that is loading, or for a slow disk.
     async fn revision(&self, group: GroupId) -> Option<i64> {
-        let known = async {
+        let polling = async {
             while self.node.events.is_ready(group) {
                 if let Some(revision) = self.node.host.machine().revision_now(group) {
                     return Some(revision);
@@ -106,7 +106,7 @@ impl Operations {
             }
             None
         };
-        tokio::time::timeout(REVISION_TIMEOUT, known).await.ok()?
+        tokio::time::timeout(REVISION_TIMEOUT, polling).await.ok()?
     }
 
     /// Converts the log's disk usage for the API.

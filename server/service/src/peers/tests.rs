@@ -25,7 +25,7 @@ fn released_requests_reach_their_handlers() {
     };
     let bytes = b"\xa0\x06\x01\xaa\x06\x06\x08\x07\x10\x08\x18\x09\xb0\x06\x07\xb8\x06\x01";
     assert_eq!(request.encode_to_vec(), bytes);
-    assert_eq!(decode(bytes), Request::Groups(request));
+    assert_eq!(decode(bytes), Request::PeerState(request));
     assert_eq!(decode(b"\xc0\x07\x01"), Request::Usage);
     for (bytes, request) in [
         (&b"\xf2\x06\x00"[..], Question::Enrol(NodeRecord::default())),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::{Credentials, Refusal, command};
 use multiraft_proto::cluster::Policy;
-use multiraft_proto::cluster::policy::Retention as Kept;
+use multiraft_proto::cluster::policy::Retention as PolicyRetention;
 use multiraft_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ impl RevisionSamples {
         if revision < self.compacted || self.samples.back().is_some_and(|last| revision < last.1) {
             *self = Self::default(); // the id belongs to a new group
         }
-        let first = match retention {
+        let first_kept = match retention {
             Retention::Revisions(kept) => revision - kept,
             Retention::Time(kept) => {
                 if self.samples.back().is_none_or(|last| last.1 != revision) {
@@ -62,7 +62,7 @@ impl RevisionSamples {
                 oldest.map_or(0, |sample| sample.1)
             }
         };
-        (first > self.compacted.max(FIRST_REVISION)).then_some(first)
+        (first_kept > self.compacted.max(FIRST_REVISION)).then_some(first_kept)
     }
 }
 
@@ -85,9 +85,11 @@ pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option
 fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention> {
     match policy.retention {
         None => default,
-        Some(Kept::RetentionMillis(0) | Kept::RetentionRevisions(0)) => None,
-        Some(Kept::RetentionMillis(millis)) => Some(Retention::Time(Duration::from_millis(millis))),
-        Some(Kept::RetentionRevisions(count)) => {
+        Some(PolicyRetention::RetentionMillis(0) | PolicyRetention::RetentionRevisions(0)) => None,
+        Some(PolicyRetention::RetentionMillis(millis)) => {
+            Some(Retention::Time(Duration::from_millis(millis)))
+        }
+        Some(PolicyRetention::RetentionRevisions(count)) => {
             Some(Retention::Revisions(count.try_into().unwrap_or(i64::MAX)))
         }
     }
@@ -108,32 +110,33 @@ async fn compact_each<B: Backend>(
             continue;
         }
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
-        let present = backend.machine().revisions_now();
-        groups.retain(|group, _| present.contains_key(group));
-        let (mut due, now) = (Vec::new(), Instant::now());
-        for (group, revision) in present {
+        let revisions = backend.machine().revisions_now();
+        groups.retain(|group, _| revisions.contains_key(group));
+        let (mut to_compact, now) = (Vec::new(), Instant::now());
+        for (group, revision) in revisions {
             let Some(retention) = retention_of(backend.records().policy(group), default) else {
                 groups.remove(&group);
                 continue;
             };
             pause = pause.min(period(retention));
-            let known = groups.entry(group).or_default();
-            if known
+            let group_samples = groups.entry(group).or_default();
+            if group_samples
                 .last
                 .is_some_and(|(kept, at)| kept == retention && now - at < period(retention))
             {
                 continue;
             }
-            let first = known.sample(retention, now, revision);
-            known.last = Some((retention, now));
-            let first = first.filter(|_| led.contains(&group));
-            due.extend(first.map(|first| (group, first)));
+            let first_kept = group_samples.sample(retention, now, revision);
+            group_samples.last = Some((retention, now));
+            let first_kept = first_kept.filter(|_| led.contains(&group));
+            to_compact.extend(first_kept.map(|first_kept| (group, first_kept)));
         }
-        for some in due.chunks(MAX_CONCURRENT) {
-            let some = some.iter().copied();
-            let begun = some.map(|(group, first)| compact_group(gate.clone(), group, first));
-            for (group, first) in begun.collect::<JoinSet<_>>().join_all().await {
-                groups.entry(group).or_default().compacted = first;
+        for batch in to_compact.chunks(MAX_CONCURRENT) {
+            let batch = batch.iter().copied();
+            let compactions =
+                batch.map(|(group, first_kept)| compact_group(gate.clone(), group, first_kept));
+            for (group, first_kept) in compactions.collect::<JoinSet<_>>().join_all().await {
+                groups.entry(group).or_default().compacted = first_kept;
             }
         }
     }

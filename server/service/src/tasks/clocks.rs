@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::groups::NodeParts;
 
 /// The number of peers that are asked. With the local clock that makes five, so three correct clocks outvote two wrong ones.
-const PEERS: usize = 4;
+const POLLED_PEERS: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two requests to a peer whose clock differs, or that is connected and has not responded.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
@@ -46,44 +46,46 @@ pub fn own() -> Clock {
 /// Spawns the task. The returned channel closes after the first round of requests.
 pub fn spawn(node: &NodeParts, tasks: &mut JoinSet<()>) -> oneshot::Receiver<()> {
     let (first_round, compared) = oneshot::channel();
-    tasks.spawn(compare(node.clone(), first_round));
+    tasks.spawn(poll_forever(node.clone(), first_round));
     compared
 }
 
-async fn compare(node: NodeParts, first_round: oneshot::Sender<()>) {
+async fn poll_forever(node: NodeParts, first_round: oneshot::Sender<()>) {
     let mut peers = BTreeMap::new();
-    round(&node, &mut peers).await;
+    poll_peers(&node, &mut peers).await;
     drop(first_round);
     loop {
         tokio::time::sleep(RETRY_PERIOD).await;
-        round(&node, &mut peers).await;
+        poll_peers(&node, &mut peers).await;
     }
 }
 
 /// Reads the clocks of the chosen peers whose last reading is old or doubtful, and updates the agreed time.
-async fn round(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
+async fn poll_peers(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let connected = &node.events.connected();
-    let asking = choose(node, connected).into_iter().map(|(id, address)| {
-        let mut peer = peers.remove(&id).unwrap_or_default();
-        peer.reading
-            .take_if(|it| it.requested_at.elapsed() > MAX_READING_AGE);
-        let is_due = peer.requested_at.is_none_or(|at| at.elapsed() > PERIOD)
-            || peer.reading.is_some_and(|it| !it.agrees())
-            || (!peer.has_responded && connected.contains(&id));
-        async move {
-            if is_due {
-                peer.ask(node, id, &address).await;
+    let requests = choose_peers(node, connected)
+        .into_iter()
+        .map(|(id, address)| {
+            let mut peer = peers.remove(&id).unwrap_or_default();
+            peer.reading
+                .take_if(|it| it.requested_at.elapsed() > MAX_READING_AGE);
+            let needs_request = peer.requested_at.is_none_or(|at| at.elapsed() > PERIOD)
+                || peer.reading.is_some_and(|it| !it.agrees())
+                || (!peer.has_responded && connected.contains(&id));
+            async move {
+                if needs_request {
+                    peer.read_clock(node, id, &address).await;
+                }
+                (id, peer)
             }
-            (id, peer)
-        }
-    });
-    *peers = join_all(asking).await.into_iter().collect();
+        });
+    *peers = join_all(requests).await.into_iter().collect();
     clock::set_peers(peers.values().filter_map(|peer| peer.reading).collect());
 }
 
 /// Chooses the peers to ask, connected ones first.
 /// Each node begins after its own id, which spreads the requests in a large cluster.
-fn choose(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
+fn choose_peers(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
     let (mut all, own) = (node.transport.peers(), node.about.node);
     let catalog = node.gate.backend().catalog();
     // A node's "wish" is the state that the operator has requested for it in the cluster's records.
@@ -92,12 +94,12 @@ fn choose(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> 
     all.remove(&own);
     let mut chosen = Vec::from_iter(all);
     chosen.sort_by_key(|(id, _)| (!connected.contains(id), *id < own));
-    chosen.truncate(PEERS);
+    chosen.truncate(POLLED_PEERS);
     chosen
 }
 
 impl Peer {
-    async fn ask(&mut self, node: &NodeParts, id: NodeId, address: &PeerAddress) {
+    async fn read_clock(&mut self, node: &NodeParts, id: NodeId, address: &PeerAddress) {
         let request = PeerRequest {
             subject: Some(Subject::Clock(true)),
             ..PeerRequest::default()

@@ -43,7 +43,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     let mut phases = tokio::time::interval((period / PHASES).max(MIN_PHASE));
     phases.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut phase = 0;
-    let mut node = Comparing {
+    let mut checker = Checker {
         missed: gate.backend().machine().take_missed_checks(),
         gate,
         comparisons: Comparisons::new(member, ABSENCE_TIMEOUT),
@@ -52,21 +52,21 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     loop {
         tokio::select! {
             applied = checks.recv() => match applied {
-                Ok(applied) => node.on_check(applied).await,
+                Ok(applied) => checker.on_check(applied).await,
                 Err(RecvError::Lagged(_)) => {} // a later comparison replaces the missed ones
                 Err(RecvError::Closed) => return,
             },
             _ = phases.tick(), if !period.is_zero() => {
                 phase = (phase + 1) % PHASES;
-                node.begin_due(phase).await;
+                checker.begin_due_comparisons(phase).await;
             }
-            Some(_) = node.proposals.join_next() => {}
+            Some(_) = checker.proposals.join_next() => {}
         }
     }
 }
 
 /// This node's part in the comparisons of all its groups.
-struct Comparing<B> {
+struct Checker<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
     /// The groups whose comparison was applied before this task started. They count as verified, but the result was never
@@ -76,7 +76,7 @@ struct Comparing<B> {
     proposals: JoinSet<()>,
 }
 
-impl<B: Backend> Comparing<B> {
+impl<B: Backend> Checker<B> {
     /// Handles an applied check, in which a member (possibly this one) reports its digest.
     async fn on_check(&mut self, applied: AppliedCheck) {
         let group = applied.group;
@@ -131,20 +131,21 @@ impl<B: Backend> Comparing<B> {
     ///
     /// In each phase, a leader with the alarm transfers its leadership, because such a leader neither expires leases nor sends
     /// snapshots.
-    async fn begin_due(&mut self, phase: u32) {
+    async fn begin_due_comparisons(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
         let machine = backend.machine();
-        let is_now = |group: &GroupId| group.0 % PHASES == phase;
-        let due = machine.uncompared().into_iter();
-        let due = due.chain(self.comparisons.differing());
-        let due = due.chain(self.missed.iter().copied());
-        let due = due.filter(|group| is_now(group) || machine.is_corrupt(*group));
-        let due: BTreeSet<GroupId> = due.collect();
-        if due.is_empty() {
+        let is_in_phase = |group: &GroupId| group.0 % PHASES == phase;
+        let candidates = machine.uncompared().into_iter();
+        let candidates = candidates.chain(self.comparisons.differing());
+        let candidates = candidates.chain(self.missed.iter().copied());
+        let candidates =
+            candidates.filter(|group| is_in_phase(group) || machine.is_corrupt(*group));
+        let candidates: BTreeSet<GroupId> = candidates.collect();
+        if candidates.is_empty() {
             return;
         }
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
-        for group in due {
+        for group in candidates {
             let leads = led.contains(&group);
             if !leads && !machine.is_unverified(group) && !self.missed.contains(&group) {
                 continue;
@@ -153,7 +154,7 @@ impl<B: Backend> Comparing<B> {
             if leads && machine.is_corrupt(group) {
                 backend.hand_over(group, &alarmed);
             }
-            if is_now(&group) {
+            if is_in_phase(&group) {
                 self.begin(group, &alarmed, leads);
             }
         }
@@ -162,9 +163,9 @@ impl<B: Backend> Comparing<B> {
     /// Proposes a comparison. A leader first ends the alarms of members that have left the group.
     fn begin(&mut self, group: GroupId, alarmed: &BTreeSet<u64>, leads: bool) {
         let backend = Arc::clone(self.gate.backend());
-        let is_gone = |member: &&u64| leads && !backend.is_member(group, **member);
-        for &gone in alarmed.iter().filter(is_gone) {
-            self.propose_alarm(gone, group, AlarmAction::Deactivate);
+        let has_left_group = |member: &&u64| leads && !backend.is_member(group, **member);
+        for &former_member in alarmed.iter().filter(has_left_group) {
+            self.propose_alarm(former_member, group, AlarmAction::Deactivate);
         }
         // A member without connected peers compares only if there is an alarm that the comparison could end.
         let attendance = backend.attendance(group);

@@ -23,25 +23,25 @@ use crate::groups::events::EventHub;
 
 const PERIOD: Duration = Duration::from_secs(2);
 /// The node's limit is this multiple of the per-group byte threshold, plus [`BYTES_PER_GROUP`] for each group.
-const THRESHOLDS: u64 = 4;
+const THRESHOLDS_PER_NODE: u64 = 4;
 const BYTES_PER_GROUP: u64 = 256 << 10;
 /// The default per-group threshold. It is scaled down on a small volume.
 const DEFAULT_THRESHOLD_BYTES: u64 = 64 << 20;
 /// On a nearly full disk, each log of at least this size is emptied.
-const SMALL_BYTES: u64 = 1 << 20;
+const MIN_EMPTIED_LOG_BYTES: u64 = 1 << 20;
 /// A group's log is emptied when its state has shrunk to half its size, and by at least this much.
 /// That frees the deleted data in its log and its snapshot.
-const SHRUNK_BYTES: u64 = 8 << 20;
+const MIN_SHRINKAGE_BYTES: u64 = 8 << 20;
 
 /// The sizes of one local replica.
 #[derive(Debug, Clone, Copy)]
-struct Size {
+struct ReplicaSize {
     group: GroupId,
     entries: u64,
     log_bytes: u64,
     state_bytes: u64,
     /// Whether this is the group's only voter with data. It must then write a whole snapshot to shorten its log.
-    is_alone: bool,
+    is_only_data_voter: bool,
 }
 
 /// Chooses the logs to shorten.
@@ -54,10 +54,10 @@ struct Planner {
 impl Planner {
     /// Returns the groups to shorten, each with the number of entries to keep.
     /// `free_bytes` is the free space that puts may still use.
-    fn plan(&mut self, mut sizes: Vec<Size>, free_bytes: u64) -> Vec<(GroupId, u64)> {
+    fn plan(&mut self, mut sizes: Vec<ReplicaSize>, free_bytes: u64) -> Vec<(GroupId, u64)> {
         let is_disk_full = free_bytes == 0;
         // Entries take up to twice their size on disk. They should leave the rest of a filling disk to the store.
-        let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS))
+        let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS_PER_NODE))
             .min(free_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
         let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
@@ -66,13 +66,15 @@ impl Planner {
                 .get(&size.group)
                 .map_or(0, |peak| *peak)
                 .max(size.state_bytes);
-            let has_shrunk = size.state_bytes + size.state_bytes.max(SHRUNK_BYTES) <= peak;
-            let is_cheap = !size.is_alone || is_worth_saving(size.log_bytes, size.state_bytes);
-            let is_emptied = has_shrunk || (is_disk_full && size.log_bytes >= SMALL_BYTES);
+            let has_shrunk = size.state_bytes + size.state_bytes.max(MIN_SHRINKAGE_BYTES) <= peak;
+            let is_worth_shortening =
+                !size.is_only_data_voter || is_worth_saving(size.log_bytes, size.state_bytes);
+            let is_emptied =
+                has_shrunk || (is_disk_full && size.log_bytes >= MIN_EMPTIED_LOG_BYTES);
             self.peaks
                 .insert(size.group, if is_emptied { 0 } else { peak });
             plan.extend(is_emptied.then_some((size.group, 0)));
-            is_cheap && !is_emptied
+            is_worth_shortening && !is_emptied
         });
         let mut total: u64 = sizes.iter().map(|size| size.log_bytes).sum();
         sizes.sort_unstable_by_key(|size| std::cmp::Reverse(size.log_bytes));
@@ -110,12 +112,12 @@ pub(crate) async fn bound(
         // A backlog is the part of a group's log that only lagging peers still need.
         let backlogs = host.peer_budget().backlogs();
         let backlog = |group| backlogs.get(&group).copied().unwrap_or_default();
-        let size = |(group, entries, log_bytes): (GroupId, u64, u64)| Size {
+        let size = |(group, entries, log_bytes): (GroupId, u64, u64)| ReplicaSize {
             group,
             entries: entries.saturating_sub(backlog(group).entries),
             log_bytes: log_bytes.saturating_sub(backlog(group).bytes),
             state_bytes: host.machine().bytes_now(group),
-            is_alone: events.membership(group).is_some_and(|membership| {
+            is_only_data_voter: events.membership(group).is_some_and(|membership| {
                 let members = membership.members.values();
                 members
                     .filter(|member| member.role == MemberRole::Voter)
@@ -137,17 +139,17 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn size(group: u32, log_mib: u64, state_mib: u64, is_alone: bool) -> Size {
-        Size {
+    fn size(group: u32, log_mib: u64, state_mib: u64, is_only_data_voter: bool) -> ReplicaSize {
+        ReplicaSize {
             group: GroupId(group),
             entries: 100,
             log_bytes: log_mib * MIB,
             state_bytes: state_mib * MIB,
-            is_alone,
+            is_only_data_voter,
         }
     }
 
-    fn plan(planner: &mut Planner, sizes: &[Size], room_mib: u64) -> Vec<(u32, u64)> {
+    fn plan(planner: &mut Planner, sizes: &[ReplicaSize], room_mib: u64) -> Vec<(u32, u64)> {
         let plan = planner.plan(sizes.to_vec(), room_mib * MIB).into_iter();
         plan.map(|(group, kept)| (group.0, kept)).collect()
     }

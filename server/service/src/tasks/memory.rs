@@ -47,10 +47,10 @@ pub(crate) async fn watch(node: NodeParts) {
     loop {
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
-        let before = admission.growth.own().clone();
+        let previous = admission.growth.own().clone();
         // The verdict lists the groups whose growth is stopped ("stops"), and names the largest group if memory is running out.
-        let verdict = policy::decide(memory, &groups, &before);
-        log_change(node.about.node, memory, &before, &verdict);
+        let verdict = policy::decide(memory, &groups, &previous);
+        log_change(node.about.node, memory, &previous, &verdict);
         notifier.send(&node, &verdict.stops);
         admission.growth.set_own(verdict);
         // The stops that a peer has requested expire unless it repeats them.
@@ -67,8 +67,8 @@ pub(crate) async fn watch(node: NodeParts) {
     }
 }
 
-fn log_change(node: NodeId, memory: Memory, before: &Verdict, now: &Verdict) {
-    match (before.warning, now.warning) {
+fn log_change(node: NodeId, memory: Memory, previous: &Verdict, current: &Verdict) {
+    match (previous.warning, current.warning) {
         (None, Some(largest)) => tracing::warn!(
             %largest,
             indexes = %ByteSize(memory.index_bytes),
@@ -80,8 +80,8 @@ fn log_change(node: NodeId, memory: Memory, before: &Verdict, now: &Verdict) {
         (Some(_), None) => tracing::info!("this node has enough memory again"),
         (None, None) | (Some(_), Some(_)) => {}
     }
-    if !before.stops.keys().eq(now.stops.keys()) {
-        log_stops(node, &now.stops);
+    if !previous.stops.keys().eq(current.stops.keys()) {
+        log_stops(node, &current.stops);
     }
 }
 

@@ -37,15 +37,15 @@ struct Sample {
 impl Sample {
     /// Returns the highest utilisation of any resource since an earlier sample.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
-    fn utilisation(&self, before: &Self, cores: f64) -> f64 {
-        let share = |now: Duration, then| {
-            now.saturating_sub(then)
-                .div_duration_f64(self.at - before.at)
+    fn utilisation(&self, previous: &Self, cores: f64) -> f64 {
+        let share = |now: Duration, earlier| {
+            now.saturating_sub(earlier)
+                .div_duration_f64(self.at - previous.at)
         };
         let ratio = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-        let shards = self.shard_times.iter().zip(&before.shard_times);
-        let own = share(self.process_time, before.process_time) / cores;
-        let busiest = std::iter::zip(&self.shared_times, &before.shared_times)
+        let shards = self.shard_times.iter().zip(&previous.shard_times);
+        let own_share = share(self.process_time, previous.process_time) / cores;
+        let busiest_shared = std::iter::zip(&self.shared_times, &previous.shared_times)
             .map(|((busy, total), (was_busy, was_total))| {
                 ratio(
                     busy.saturating_sub(*was_busy),
@@ -54,12 +54,16 @@ impl Sample {
             })
             .fold(0.0, f64::max);
         [
-            own,
-            if own >= MIN_OWN_SHARE { busiest } else { 0.0 },
-            share(self.large_batch_time, before.large_batch_time) / FULL_LOG_SHARE,
+            own_share,
+            if own_share >= MIN_OWN_SHARE {
+                busiest_shared
+            } else {
+                0.0
+            },
+            share(self.large_batch_time, previous.large_batch_time) / FULL_LOG_SHARE,
         ]
         .into_iter()
-        .chain(shards.map(|(now, then)| share(*now, *then)))
+        .chain(shards.map(|(now, earlier)| share(*now, *earlier)))
         .fold(0.0, f64::max)
     }
 }
@@ -80,10 +84,11 @@ pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> 
             shard_times: host.shard_times(),
             large_batch_time: Duration::from_micros(large_batches.get()),
         };
-        let before = last
+        let previous = last
             .take()
-            .filter(|before: &Sample| now.at - before.at < MAX_SAMPLE_AGE);
-        let is_saturated = before.is_some_and(|before| now.utilisation(&before, cores) > SATURATED);
+            .filter(|previous: &Sample| now.at - previous.at < MAX_SAMPLE_AGE);
+        let is_saturated =
+            previous.is_some_and(|previous| now.utilisation(&previous, cores) > SATURATED);
         last = Some(now);
         is_saturated
     }

@@ -25,13 +25,14 @@ impl Feed {
         streams: Streams,
     ) -> Result<Option<Outcome>, Error> {
         let mut tip = archive.tip(Timeline::of_term(self.group.0, self.term.0))?;
-        let end =
+        let chain_end =
             |position: Option<Position>| position?.last.map(|it| (it.timeline, it.end(), it.time));
-        let descent = if tip.position.is_some() && end(tip.position) == end(progress.position) {
-            Some(Descent::Proven)
-        } else {
-            self.descent(shipper, archive, &mut tip, streams)?
-        };
+        let descent =
+            if tip.position.is_some() && chain_end(tip.position) == chain_end(progress.position) {
+                Some(Descent::Proven)
+            } else {
+                self.descent(shipper, archive, &mut tip, streams)?
+            };
         // `unproven` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven) = match descent {
             None => return Ok(Some(Outcome::NotReady)),
@@ -42,7 +43,9 @@ impl Feed {
             }
             Some(Descent::Proven) => (tip.timeline, tip.position, None),
             Some(Descent::Unknown) => (tip.timeline, None, tip.revision()),
-            Some(Descent::Behind | Descent::Diverged) => (self.branch(shipper, &tip)?, None, None),
+            Some(Descent::Behind | Descent::Diverged) => {
+                (self.new_timeline(shipper, &tip)?, None, None)
+            }
         };
         *self.timeline.lock() = timeline;
         *progress = Progress {
@@ -95,7 +98,7 @@ impl Feed {
     /// If the bucket shows a later quorum recovery, the directory must confirm that this node is still a member.
     /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
     /// old data becomes the tenant's newest restore point.
-    fn branch(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
+    fn new_timeline(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
         if tip.follows_recovery_after(self.term.0) && !shipper.is_confirmed_member(self.group) {
             return Err(Error::Ahead {
                 group: self.group.0,

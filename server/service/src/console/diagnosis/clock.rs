@@ -19,15 +19,15 @@ pub(super) fn of_node(node: &Node) -> Option<Problem> {
         seconds @ ..7200 => format!("{} min", seconds / 60),
         seconds => format!("{} h", seconds / 3600),
     };
-    let side = if offset < 0.0 { "behind" } else { "ahead of" };
-    let found = problem(
+    let direction = if offset < 0.0 { "behind" } else { "ahead of" };
+    let clock_problem = problem(
         Health::Degraded,
-        format!("Node {id} has a clock that is {amount} {side} its peers"),
+        format!("Node {id} has a clock that is {amount} {direction} its peers"),
         "It may refuse its peers' certificates. Its backups and tokens have wrong times unless two peers outvote it.",
         vec![remedy(
             "Check the time synchronisation of its machine. The node needs no restart.",
             "timedatectl status",
         )],
     );
-    Some(about(id, found))
+    Some(about(id, clock_problem))
 }

@@ -15,21 +15,21 @@ pub fn add_conflicts<'a>(
     nodes: &[Node],
 ) {
     let count = conflicts.clone().count();
-    let found = conflicts.take(MAX_LISTED).map(|conflict| {
+    let described = conflicts.take(MAX_LISTED).map(|conflict| {
         let mut problem = describe(conflict, nodes);
         if count > MAX_LISTED {
             problem.cause = format!("{} It is one of {count} such conflicts.", problem.cause);
         }
         problem
     });
-    let at = problems.partition_point(|problem| problem.health() > Health::Damaged);
-    problems.splice(at..at, found);
+    let index = problems.partition_point(|problem| problem.health() > Health::Damaged);
+    problems.splice(index..index, described);
 }
 
 /// Returns the conflicts and rollbacks that a node has detected in its own data.
 pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     let id = node.node_id;
-    let found = |state: &str, cause: String, advice: &str| {
+    let new_problem = |state: &str, cause: String, advice: &str| {
         let title = format!("Node {id} {state}");
         about(
             id,
@@ -38,7 +38,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     };
     let mut problems = Vec::new();
     if node.has_conflicting_records {
-        problems.push(found(
+        problems.push(new_problem(
             "is in conflict with another history of the directory",
             "Some volumes went back in time. The node keeps its own records and replicas.".to_owned(),
             "Start each node on its latest volume. Otherwise export the groups that you need from one side, and replace that side's nodes.",
@@ -58,7 +58,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     ] {
         if count > 0 {
             let cause = format!("In {count} of its groups, {}.", reason.cause());
-            problems.push(found(state, cause, reason.remedy()));
+            problems.push(new_problem(state, cause, reason.remedy()));
         }
     }
     problems

@@ -32,34 +32,34 @@ pub fn of_group(
     nodes: &[Node],
     directory: Option<&Directory>,
 ) -> Vec<Problem> {
-    let Some(best) = replicas.first().and_then(|replica| replica.status.as_ref()) else {
+    let Some(newest_status) = replicas.first().and_then(|replica| replica.status.as_ref()) else {
         return Vec::new();
     };
-    if directory.is_some_and(|directory| directory.is_gone(best.group_id)) {
+    if directory.is_some_and(|directory| directory.is_gone(newest_status.group_id)) {
         return Vec::new();
     }
     let endpoint_flag = endpoints(nodes, |id| {
         replicas.iter().any(|replica| replica.node_id == id)
     });
     let group = Group {
-        best,
+        newest_status,
         replicas,
         nodes,
         directory,
         endpoint_flag,
     };
-    let mut problems: Vec<_> = match group.leader() {
+    let mut problems: Vec<_> = match group.leader_problem() {
         Some(problem) => vec![problem],
-        None => best
+        None => newest_status
             .members
             .iter()
-            .filter_map(|member| group.member(member.node_id))
+            .filter_map(|member| group.member_problem(member.node_id))
             .collect(),
     };
     problems.extend(
         replicas
             .iter()
-            .filter_map(|replica| group.damage(replica))
+            .filter_map(|replica| group.damage_problem(replica))
             .chain(group.quota()),
     );
     problems.sort_by_key(|problem| Reverse(problem.health));
@@ -72,7 +72,7 @@ pub fn of_group(
 /// The inputs for the diagnosis of one group.
 struct Group<'a> {
     /// The status of the most up-to-date replica.
-    best: &'a GroupStatus,
+    newest_status: &'a GroupStatus,
     replicas: &'a [Replica],
     nodes: &'a [Node],
     directory: Option<&'a Directory>,
@@ -82,12 +82,12 @@ struct Group<'a> {
 
 impl Group<'_> {
     fn problem(&self, health: Health, cause: String, remedies: Vec<Remedy>) -> Problem {
-        let group_id = self.best.group_id;
+        let group_id = self.newest_status.group_id;
         Problem {
             group_id,
             ..problem(
                 health,
-                title(group_id, &self.best.name, health),
+                title(group_id, &self.newest_status.name, health),
                 cause,
                 remedies,
             )
@@ -95,12 +95,12 @@ impl Group<'_> {
     }
 
     fn record(&self) -> Option<&GroupRecord> {
-        self.directory?.catalog.group(self.best.group_id)
+        self.directory?.catalog.group(self.newest_status.group_id)
     }
 
     /// Returns the remedy that makes the planner replace a member. Returns `None` if the planner will replace the member anyway,
     /// because its node is retired.
-    fn replacement(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
+    fn replacement_remedy(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
         let (text, subcommand) = if record.is_pinned {
             (
@@ -133,7 +133,7 @@ impl Group<'_> {
             .is_some_and(|directory| directory.catalog.is_retired(node))
     }
 
-    fn plan(&self) -> Remedy {
+    fn show_plan_remedy(&self) -> Remedy {
         remedy(
             "The plan shows the group's next move, or what blocks it.",
             command("cluster plan", self.nodes),
@@ -151,7 +151,7 @@ impl Group<'_> {
     /// Returns why a member is unavailable, and the remedy that brings it back. `None` if it is available.
     fn absence(&self, id: u32) -> Option<(String, Remedy)> {
         if self.is_retired(id) {
-            return Some((format!("node {id} is retired"), self.plan()));
+            return Some((format!("node {id} is retired"), self.show_plan_remedy()));
         }
         let Some(node) = self
             .nodes
@@ -179,11 +179,11 @@ impl Group<'_> {
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
-                return (cause, self.plan());
+                return (cause, self.show_plan_remedy());
             }
             let command = format!(
                 "multiraft group add {} --new {} {}",
-                self.best.group_id, node.api_address, self.endpoint_flag
+                self.newest_status.group_id, node.api_address, self.endpoint_flag
             );
             (
                 cause,
@@ -196,14 +196,14 @@ impl Group<'_> {
     }
 
     /// Returns the problem of a group without a leader, or `None` if it has one.
-    fn leader(&self) -> Option<Problem> {
-        let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
+    fn leader_problem(&self) -> Option<Problem> {
+        let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
         }
         let voters = self
-            .best
+            .newest_status
             .members
             .iter()
             .filter(|member| member.role() != Role::Observer);
@@ -212,10 +212,10 @@ impl Group<'_> {
             .filter_map(|voter| self.absence(voter.node_id))
             .unzip();
         remedies.dedup();
-        let all = voters.count();
-        let (left, needed) = (all - causes.len(), all / 2 + 1);
-        if left >= needed {
-            let is_led = self
+        let voter_count = voters.count();
+        let (available, needed) = (voter_count - causes.len(), voter_count / 2 + 1);
+        if available >= needed {
+            let has_leader = self
                 .replicas
                 .iter()
                 .flat_map(|replica| &replica.status)
@@ -223,7 +223,7 @@ impl Group<'_> {
             let is_damaged = self
                 .replicas
                 .iter()
-                .any(|replica| self.damage(replica).is_some());
+                .any(|replica| self.damage_problem(replica).is_some());
             let cause = format!(
                 "A majority of its voters runs, and has elected no leader.{}",
                 if is_damaged {
@@ -236,16 +236,21 @@ impl Group<'_> {
                 "An election takes a few seconds. If it takes longer, look whether the nodes reach each other.",
                 format!("multiraft node status {endpoint_flag}"),
             );
-            return (!is_led).then(|| self.problem(Health::NoLeader, cause, vec![check_network]));
+            return (!has_leader)
+                .then(|| self.problem(Health::NoLeader, cause, vec![check_network]));
         }
-        let members = self.best.members.iter().map(|member| member.node_id);
+        let members = self
+            .newest_status
+            .members
+            .iter()
+            .map(|member| member.node_id);
         let survivors = list(members.filter(|node| self.absence(*node).is_none()), ",");
         remedies.push(last_resort(
             "Only if the missing voters are lost for good, and not just out of reach: go on without them. Acknowledged writes can be lost. The command shows a plan first.",
             format!("multiraft group recover-quorum {id} --survivors {survivors} {endpoint_flag}"),
         ));
         let cause = format!(
-            "It needs {needed} of its {all} voters and has {left}, because {}. Its clients cannot write.",
+            "It needs {needed} of its {voter_count} voters and has {available}, because {}. Its clients cannot write.",
             causes.join(" and ")
         );
         Some(self.problem(Health::NoLeader, cause, remedies))
@@ -254,24 +259,24 @@ impl Group<'_> {
     /// Returns `first`, followed by the remedy that replaces or removes the member if `first` does not help.
     fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
         let second = match self.record() {
-            Some(record) => self.replacement(record, node, when),
-            None => Some(self.removal(node, when)),
+            Some(record) => self.replacement_remedy(record, node, when),
+            None => Some(self.removal_remedy(node, when)),
         };
         std::iter::once(first).chain(second).collect()
     }
 
-    fn removal(&self, node: u32, when: &str) -> Remedy {
+    fn removal_remedy(&self, node: u32, when: &str) -> Remedy {
         last_resort(
             format!("{when}: take it out of the group."),
             format!(
                 "multiraft group remove {} --node {node} {}",
-                self.best.group_id, self.endpoint_flag
+                self.newest_status.group_id, self.endpoint_flag
             ),
         )
     }
 
     /// Returns the problem of a member that is absent, lags, or is cut off from the leader.
-    fn member(&self, node: u32) -> Option<Problem> {
+    fn member_problem(&self, node: u32) -> Option<Problem> {
         // A replica that a move is adding is no problem. The move shows its progress.
         if self
             .record()
@@ -283,24 +288,29 @@ impl Group<'_> {
         if self.status(node).and_then(withdrawal).is_some() {
             return None; // reported as damage
         }
-        if let Some((cause, back)) = self.absence(node) {
-            let remedies =
-                self.remedies(back, node, &format!("Only if node {node} is lost for good"));
+        if let Some((cause, restart_remedy)) = self.absence(node) {
+            let remedies = self.remedies(
+                restart_remedy,
+                node,
+                &format!("Only if node {node} is lost for good"),
+            );
             return Some(self.problem(
                 Health::Degraded,
                 format!("It serves, but {cause}."),
                 remedies,
             ));
         }
-        let own = self.status(node)?;
+        let member_status = self.status(node)?;
         let follower = self
-            .best
+            .newest_status
             .followers
             .iter()
             .find(|follower| follower.node_id == node);
-        let lag = follower
-            .map_or(0, |follower| follower.lag)
-            .max(own.commit_index.saturating_sub(own.applied_index));
+        let lag = follower.map_or(0, |follower| follower.lag).max(
+            member_status
+                .commit_index
+                .saturating_sub(member_status.applied_index),
+        );
         let (health, cause, advice) = if follower
             .is_some_and(|follower| follower.state() == State::Snapshot)
         {
@@ -317,9 +327,9 @@ impl Group<'_> {
                 format!("Node {node} is {lag} entries behind."),
                 "It catches up by itself if its disk and its link allow. Look at both if the lag grows.",
             )
-        } else if own.leader_id == 0
+        } else if member_status.leader_id == 0
             || self.nodes.iter().any(|known| {
-                known.node_id == node && !known.is_connected && self.best.members.len() > 1
+                known.node_id == node && !known.is_connected && self.newest_status.members.len() > 1
             })
         {
             (
@@ -342,7 +352,7 @@ impl Group<'_> {
     }
 
     /// Returns the problem of a replica whose data cannot be used.
-    fn damage(&self, replica: &Replica) -> Option<Problem> {
+    fn damage_problem(&self, replica: &Replica) -> Option<Problem> {
         let (node, failure) = (replica.node_id, &replica.status.as_ref()?.failure);
         if let Some(withdrawal) = replica.status.as_ref().and_then(withdrawal) {
             let cause = format!("Node {node} has no vote: {}.", withdrawal.cause());
@@ -383,18 +393,21 @@ impl Group<'_> {
             .iter()
             .filter(|replica| is_near_quota(replica.bytes, replica.quota))
             .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
-        let (id, endpoint_flag) = (self.best.group_id, &self.endpoint_flag);
+        let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         // A shift by 19 converts bytes to MiB, and doubles the number.
-        let double = (quota.max(bytes) >> 19).max(1);
+        let doubled_mib = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(
                 "Raise it.",
-                command(&format!("group set {id} --quota {double}MiB"), self.nodes),
+                command(
+                    &format!("group set {id} --quota {doubled_mib}MiB"),
+                    self.nodes,
+                ),
             )
         } else {
             remedy(
                 format!(
-                    "Raise it: add {id}={double}MiB to group-quota-of in each node's configuration file, and reload."
+                    "Raise it: add {id}={doubled_mib}MiB to group-quota-of in each node's configuration file, and reload."
                 ),
                 "systemctl reload multiraft",
             )
@@ -414,7 +427,7 @@ impl Group<'_> {
         if !is_at_quota(*bytes, *quota) {
             return Some(self.problem(Health::Quota, cause, remedies));
         }
-        let full = at_quota(id, &self.best.name);
+        let full = at_quota(id, &self.newest_status.name);
         Some(Problem {
             cause: format!("{cause} {}", full.cause),
             remedies,

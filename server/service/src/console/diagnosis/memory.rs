@@ -21,7 +21,7 @@ pub(super) fn of_node(node: &Node) -> Option<Problem> {
         ),
     };
     let largest = label(shortage.largest_group, &shortage.largest_name);
-    let found = problem(
+    let memory_problem = problem(
         health,
         format!("Node {} {state}", node.node_id),
         format!("{effect} {largest} has the largest index."),
@@ -33,5 +33,5 @@ pub(super) fn of_node(node: &Node) -> Option<Problem> {
             ),
         ],
     );
-    Some(about(node.node_id, found))
+    Some(about(node.node_id, memory_problem))
 }

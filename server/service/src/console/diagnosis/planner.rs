@@ -34,8 +34,12 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     }
     problems.extend(blocked(survey, nodes));
     let live = directory.catalog.groups().filter(|group| is_live(group));
-    let weak = live.filter(|group| group.voters < group.former_voters);
-    problems.extend(weak.take(MAX_LISTED).map(|group| weakened(group, nodes)));
+    let with_fewer_voters = live.filter(|group| group.voters < group.former_voters);
+    problems.extend(
+        with_fewer_voters
+            .take(MAX_LISTED)
+            .map(|group| fewer_voters_problem(group, nodes)),
+    );
     problems.extend(survey.conflicts.iter().take(MAX_LISTED).map(|conflict| {
         problem(
             Health::Damaged,
@@ -107,27 +111,27 @@ fn mass_failure(nodes: &[Node]) -> Problem {
 
 /// Returns one problem for each reason that blocks moves. Moves that replace a failed voter ("healing") are counted separately.
 fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
-    let mut kinds = BTreeMap::<_, Vec<&Blocked>>::new();
+    let mut by_reason = BTreeMap::<_, Vec<&Blocked>>::new();
     for group in &survey.blocked {
         let is_healing = group
             .r#move
             .is_some_and(|step| step.reason() == Reason::Heal);
-        kinds
+        by_reason
             .entry((is_healing, &group.obstacle))
             .or_default()
             .push(group);
     }
-    let is_cut = survey.blocked_count as usize > survey.blocked.len();
-    let describe = |((is_healing, obstacle), these): (_, Vec<&Blocked>)| {
+    let is_list_truncated = survey.blocked_count as usize > survey.blocked.len();
+    let describe = |((is_healing, obstacle), blocked_groups): (_, Vec<&Blocked>)| {
         let (health, action) = if is_healing {
             (Health::Lagging, "be healed")
         } else {
             (Health::Degraded, "move")
         };
-        let subject = match these[..] {
+        let subject = match blocked_groups[..] {
             [only] => label(only.group_id, &only.name),
-            _ if is_cut => format!("At least {}", groups(these.len())),
-            _ => groups(these.len()),
+            _ if is_list_truncated => format!("At least {}", groups(blocked_groups.len())),
+            _ => groups(blocked_groups.len()),
         };
         problem(
             health,
@@ -139,7 +143,7 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
             )],
         )
     };
-    kinds.into_iter().map(describe).collect()
+    by_reason.into_iter().map(describe).collect()
 }
 
 /// Returns the remedy for a node that is permanently lost.
@@ -169,15 +173,15 @@ pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Op
 }
 
 /// Returns the problem of a group whose number of voters a command has lowered.
-fn weakened(group: &GroupRecord, nodes: &[Node]) -> Problem {
-    let (id, now, former) = (group.group_id, group.voters, group.former_voters);
+fn fewer_voters_problem(group: &GroupRecord, nodes: &[Node]) -> Problem {
+    let (id, current, former) = (group.group_id, group.voters, group.former_voters);
     let title = format!("{} has fewer copies", label(id, &group.name));
-    let cause = format!("A command has lowered its voters from {former} to {now}.");
+    let cause = format!("A command has lowered its voters from {former} to {current}.");
     let restore = command(&format!("group manage {id}"), nodes);
     let accept = if group.is_pinned {
         command(&format!("group pin {id}"), nodes)
     } else {
-        command(&format!("group set {id} --voters {now}"), nodes)
+        command(&format!("group set {id} --voters {current}"), nodes)
     };
     let remedies = vec![remedy("Undo it.", restore), remedy("Or accept it.", accept)];
     problem(Health::Degraded, title, cause, remedies)
@@ -185,8 +189,8 @@ fn weakened(group: &GroupRecord, nodes: &[Node]) -> Problem {
 
 /// Returns the severity of an enrolled node being down, and what the planner does about it.
 pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
-    let wish = state.record.as_ref().map(NodeRecord::wish);
-    match (state.replicas, wish, state.health()) {
+    let requested_state = state.record.as_ref().map(NodeRecord::wish);
+    match (state.replicas, requested_state, state.health()) {
         (0, ..) => (Health::Degraded, "It has no replicas left."),
         (_, Some(Wish::Maintenance), _) => (
             Health::Degraded,

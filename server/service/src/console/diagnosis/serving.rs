@@ -114,8 +114,8 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
 
 /// Returns a problem for each group whose calls keep failing at a node.
 pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
-    let live = nodes.iter().filter(|node| node.silence.is_empty());
-    let all = live.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
+    let responding = nodes.iter().filter(|node| node.silence.is_empty());
+    let all = responding.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
     let problems = all.take(MAX_LISTED).map(|(node, group)| {
         let title = format!(
             "{} keeps failing at node {node}",
@@ -140,28 +140,32 @@ pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> V
 
 /// Returns a problem for each node that is connected to its peers, but makes no progress in its groups.
 pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
-    let reporters = |peer: u32, named: fn(&Node) -> &[u32]| -> Vec<u32> {
-        let live = nodes.iter().filter(|node| node.silence.is_empty());
-        live.filter(|node| named(node).contains(&peer))
+    let reporters = |peer: u32, reported_peers: fn(&Node) -> &[u32]| -> Vec<u32> {
+        let responding = nodes.iter().filter(|node| node.silence.is_empty());
+        responding
+            .filter(|node| reported_peers(node).contains(&peer))
             .map(|node| node.node_id)
             .collect()
     };
     let problem_of = |id: u32| {
-        let lossy = reporters(id, |node| &node.lossy_peers);
-        let stalled = reporters(id, |node| &node.stalled_peers);
-        let (title, cause, advice) = if !lossy.is_empty() {
+        let reporting_loss = reporters(id, |node| &node.lossy_peers);
+        let reporting_stall = reporters(id, |node| &node.stalled_peers);
+        let (title, cause, advice) = if !reporting_loss.is_empty() {
             (
                 format!("Node {id} loses large messages"),
                 format!(
                     "Only small ones pass between it and the nodes {}.",
-                    list(&lossy)
+                    list(&reporting_loss)
                 ),
                 "Check the MTU of the network between the nodes, and stop no other node.",
             )
-        } else if !stalled.is_empty() {
+        } else if !reporting_stall.is_empty() {
             (
                 format!("Node {id} has voters that make no progress"),
-                format!("The logs of the nodes {} name the groups.", list(&stalled)),
+                format!(
+                    "The logs of the nodes {} name the groups.",
+                    list(&reporting_stall)
+                ),
                 "Check the node's log, and stop no other node.",
             )
         } else {
@@ -187,16 +191,16 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
             .into_iter()
             .flat_map(|report| &report.peers)
     };
-    let misses = |node| {
+    let unconnected_peers = |node| {
         peers(node)
             .filter(|peer| !peer.connected)
             .map(|peer| peer.node_id)
     };
     let pairs = reports
         .keys()
-        .flat_map(|&node| misses(node).map(move |peer| (node, peer)));
-    let mutual =
-        pairs.filter(|&(node, peer)| node < peer && misses(peer).any(|other| other == node));
+        .flat_map(|&node| unconnected_peers(node).map(move |peer| (node, peer)));
+    let mutual = pairs
+        .filter(|&(node, peer)| node < peer && unconnected_peers(peer).any(|other| other == node));
     let problems = mutual.take(MAX_LISTED).map(|(node, peer)| {
         let title = format!("Node {node} has no connection with node {peer}");
         about(

@@ -20,23 +20,26 @@ pub(super) struct Obstacles {
 
 impl Obstacles {
     pub fn new(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Self {
-        let mut all = Self::default();
-        let live = nodes.iter().filter(|node| !is_down(node));
-        for report in live.filter_map(|node| reports.get(&node.node_id)) {
+        let mut obstacles = Self::default();
+        let running = nodes.iter().filter(|node| !is_down(node));
+        for report in running.filter_map(|node| reports.get(&node.node_id)) {
             let states = report.groups.iter().flat_map(unpack);
-            let sound = states.filter(|(_, health)| *health < Health::Damaged);
-            let mut served: BTreeSet<u32> = sound.map(|(id, _)| id).collect();
+            let undamaged = states.filter(|(_, health)| *health < Health::Damaged);
+            let mut served: BTreeSet<u32> = undamaged.map(|(id, _)| id).collect();
             // A witness stores no data, so its report does not count.
             for id in &report.witnessed {
                 served.remove(id);
             }
             let is_served = |id: &&u32| served.contains(*id);
-            all.alarmed.extend(report.alarmed.iter().filter(is_served));
-            all.lacking_space
+            obstacles
+                .alarmed
+                .extend(report.alarmed.iter().filter(is_served));
+            obstacles
+                .lacking_space
                 .extend(report.without_room.iter().filter(is_served));
-            all.served.extend(served);
+            obstacles.served.extend(served);
         }
-        all
+        obstacles
     }
 
     /// Returns the number of groups that accept no new data. The states in `groups` are newer than `at_quota`.

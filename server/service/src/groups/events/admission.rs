@@ -34,7 +34,7 @@ impl EventHub {
     /// Whether the membership records this node's incarnation, the random id of its data directory.
     pub(super) fn is_recorded_in(&self, membership: &Membership) -> bool {
         self.incarnation
-            .is_none_or(|own| membership.incarnations.get(&self.node) == Some(&own))
+            .is_none_or(|incarnation| membership.incarnations.get(&self.node) == Some(&incarnation))
     }
 
     /// Handles a replica that has loaded its state. Its events are withheld if the membership does not record its incarnation.

@@ -28,7 +28,7 @@ pub const LOT: usize = 5;
 /// requests. With 1,000 watchers, an event can therefore be four seconds late.
 pub const PAUSE: Duration = Duration::from_millis(20);
 /// The maximum number of events that a watcher takes at once, so that it holds the ring's lock only briefly.
-const TAKEN_EVENTS: usize = 64;
+const MAX_FETCHED_EVENTS: usize = 64;
 
 /// The ring of recent events, and the queue of the watchers that wait for more.
 #[derive(Default)]
@@ -50,7 +50,7 @@ struct Ring {
 /// A waiting watcher, as the ring stores it.
 struct Waiting {
     /// [`Ring::end`] when the watcher began to wait. It never decreases from one ticket to the next.
-    seen: u64,
+    end_at_wait_start: u64,
     wake: oneshot::Sender<()>,
 }
 
@@ -65,9 +65,9 @@ pub struct Watcher {
     /// The sequence number of the first event that was not taken yet.
     next: u64,
     /// The events that were copied from the ring, and not returned yet.
-    taken: std::vec::IntoIter<Event>,
+    fetched: std::vec::IntoIter<Event>,
     slot: Option<WaiterSlot>,
-    has_lost: bool,
+    has_missed_events: bool,
 }
 
 /// A watcher's entry in the wait queue.
@@ -106,9 +106,9 @@ impl Feed {
         Watcher {
             feed: Arc::clone(self),
             next: self.ring.lock().end,
-            taken: Vec::new().into_iter(),
+            fetched: Vec::new().into_iter(),
             slot: None,
-            has_lost: false,
+            has_missed_events: false,
         }
     }
 
@@ -136,7 +136,9 @@ impl Ring {
         let mut batch = Vec::new();
         while batch.len() < LOT {
             match self.waiting.first_entry() {
-                Some(first) if first.get().seen < self.end => batch.push(first.remove().wake),
+                Some(first) if first.get().end_at_wait_start < self.end => {
+                    batch.push(first.remove().wake);
+                }
                 _ => break,
             }
         }
@@ -146,9 +148,15 @@ impl Ring {
     /// Adds a watcher to the end of the wait queue.
     fn wait(&mut self) -> WaiterSlot {
         let (wake, woken) = oneshot::channel();
-        let (ticket, seen) = (self.next_ticket, self.end);
+        let (ticket, end_at_wait_start) = (self.next_ticket, self.end);
         self.next_ticket += 1;
-        self.waiting.insert(ticket, Waiting { seen, wake });
+        self.waiting.insert(
+            ticket,
+            Waiting {
+                end_at_wait_start,
+                wake,
+            },
+        );
         WaiterSlot { ticket, woken }
     }
 }
@@ -158,8 +166,8 @@ impl Stream for Watcher {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        while !this.has_lost {
-            if let Some(event) = this.taken.next() {
+        while !this.has_missed_events {
+            if let Some(event) = this.fetched.next() {
                 return Poll::Ready(Some(Ok(event)));
             }
             if let Some(slot) = &mut this.slot {
@@ -171,7 +179,7 @@ impl Stream for Watcher {
             let mut ring = this.feed.ring.lock();
             let first = ring.end - ring.events.len() as u64;
             if this.next < first {
-                this.has_lost = true;
+                this.has_missed_events = true;
                 return Poll::Ready(Some(Err(Lost(first - this.next))));
             }
             if this.next == ring.end {
@@ -179,9 +187,9 @@ impl Stream for Watcher {
                 continue;
             }
             let skipped = usize::try_from(this.next - first).expect("it is within the ring");
-            let events = ring.events.range(skipped..).take(TAKEN_EVENTS);
-            this.taken = events.cloned().collect::<Vec<_>>().into_iter();
-            this.next += this.taken.len() as u64;
+            let events = ring.events.range(skipped..).take(MAX_FETCHED_EVENTS);
+            this.fetched = events.cloned().collect::<Vec<_>>().into_iter();
+            this.next += this.fetched.len() as u64;
         }
         Poll::Ready(None)
     }

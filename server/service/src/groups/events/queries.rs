@@ -75,11 +75,15 @@ impl EventHub {
             .map_or(0, |group| group.leader_changes)
     }
 
-    /// Returns the command format (the version of the commands' encoding) that `of` reads from a group's membership, or `None` if
+    /// Returns the command format (the version of the commands' encoding) that `read_format` reads from a group's membership, or `None` if
     /// the group has no local replica.
-    pub(crate) fn format(&self, group: GroupId, of: fn(&Membership) -> u32) -> Option<u32> {
+    pub(crate) fn format(
+        &self,
+        group: GroupId,
+        read_format: fn(&Membership) -> u32,
+    ) -> Option<u32> {
         let node_state = self.node_state.lock();
-        Some(of(&node_state.groups.get(&group)?.membership))
+        Some(read_format(&node_state.groups.get(&group)?.membership))
     }
 
     /// Returns the groups that this node leads.
@@ -121,12 +125,12 @@ impl EventHub {
     /// For a group that this node has left, they are the last known ones.
     pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
-        let here = node_state.groups.get(&group);
-        let leader = here.and_then(|group| group.leader.as_ref()?.1);
-        let membership = here
+        let local_replica = node_state.groups.get(&group);
+        let leader = local_replica.and_then(|group| group.leader.as_ref()?.1);
+        let membership = local_replica
             .map(|group| &group.membership)
             .or(node_state.left.get(&group));
-        let mut members = self.with_data(membership.into_iter());
+        let mut members = self.other_nodes_with_data(membership.into_iter());
         members.sort_by_key(|(node, _)| Some(*node) != leader);
         members
     }
@@ -145,7 +149,7 @@ impl EventHub {
         let without_state = without_state
             .chain(replaying)
             .map(|group| &group.membership);
-        self.with_data(node_state.left.values().chain(without_state))
+        self.other_nodes_with_data(node_state.left.values().chain(without_state))
     }
 
     /// Whether any local replica is a witness, awaits a snapshot, or is still catching up.
@@ -162,7 +166,7 @@ impl EventHub {
     }
 
     /// Returns the other nodes that store data in these memberships. If a node has several addresses, the last one is used.
-    fn with_data<'a>(
+    fn other_nodes_with_data<'a>(
         &self,
         memberships: impl Iterator<Item = &'a Arc<Membership>>,
     ) -> Vec<(NodeId, PeerAddress)> {

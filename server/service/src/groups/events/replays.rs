@@ -99,7 +99,7 @@ impl EventHub {
 
     /// Returns when [`Self::led_replays`] may have grown.
     pub(crate) async fn more_replays(&self) {
-        self.replaying.notified().await;
+        self.replay_may_have_leader.notified().await;
     }
 
     /// Ends a replay, after the replica has applied a read index that was requested during it.

@@ -40,8 +40,8 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
         on_refusal: impl FnOnce(),
     ) -> Result<Arc<ResolvedCall>, Status> {
-        let carried = extensions.get::<Arc<ResolvedCall>>();
-        if let Some(call) = carried.filter(|call| !call.is_expired.load(Relaxed)) {
+        let cached = extensions.get::<Arc<ResolvedCall>>();
+        if let Some(call) = cached.filter(|call| !call.is_expired.load(Relaxed)) {
             return Ok(Arc::clone(call));
         }
         let (group, name) = self.authorise_group(metadata, extensions, on_refusal)?;
@@ -55,7 +55,9 @@ impl<B: Backend> Gate<B> {
 
     /// As [`Self::resolve`], for a handler. A refusal is written to the audit log.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Result<Arc<ResolvedCall>, Status> {
-        let known = request.extensions();
-        self.resolve(request.metadata(), known, || audit_refusal("keys", known))
+        let extensions = request.extensions();
+        self.resolve(request.metadata(), extensions, || {
+            audit_refusal("keys", extensions)
+        })
     }
 }

@@ -48,7 +48,7 @@ impl<B: Backend> Drop for PendingWrite<'_, B> {
 pub(super) struct PendingRead<'a, B: Backend> {
     gate: &'a Gate<B>,
     group: GroupId,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl<'a, B: Backend> PendingRead<'a, B> {
@@ -56,14 +56,14 @@ impl<'a, B: Backend> PendingRead<'a, B> {
         Self {
             gate,
             group,
-            began: Instant::now(),
+            started_at: Instant::now(),
         }
     }
 }
 
 impl<B: Backend> Drop for PendingRead<'_, B> {
     fn drop(&mut self) {
-        if self.began.elapsed() >= SLOW_READ_INDEX
+        if self.started_at.elapsed() >= SLOW_READ_INDEX
             && let Some(counts) = self.gate.counts(self.group)
         {
             counts.slow_read_indexes.fetch_add(1, Relaxed);

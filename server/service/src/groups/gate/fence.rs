@@ -20,7 +20,7 @@ impl<B: Backend> Gate<B> {
         request: &Request<T>,
     ) -> Result<(Self, GroupId, Credentials), Status> {
         let call = self.call(request)?;
-        self.check_served(call.group, request.metadata())?;
+        self.check_can_serve(call.group, request.metadata())?;
         let mut gate = self.clone();
         gate.chosen.clone_from(&call.name);
         Ok((gate, call.group, call.credentials.clone()))
@@ -50,28 +50,28 @@ impl<B: Backend> Gate<B> {
     pub(crate) fn check_fence(&self, group: GroupId) -> Result<(), Status> {
         let admits = |fence, name: &str| fence::admits(fence, name, self.chosen());
         let is_admitted = self.backend.machine().with_fence(group, admits);
-        is_admitted.then_some(()).ok_or_else(|| fenced_off(group))
+        is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
 
     /// Whether a serializable read needs no quorum. A node that is cut off cannot know that a name has moved to another tenant.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
-        let knows_name =
+        let is_name_current =
             self.chosen.is_none() || !records.is_enrolled() || records.current_leader().is_some();
-        knows_name && self.check_fence(group).is_ok()
+        is_name_current && self.check_fence(group).is_ok()
     }
 
     /// Waits for a read barrier, and then checks this call against the group's fence.
     pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
         let pending = PendingRead::begin(self, group);
-        let needed = self.backend.read_barrier(group).await?;
+        let read_index = self.backend.read_barrier(group).await?;
         drop(pending);
         // A replica that has got its first snapshot during this wait must still catch up with the log.
         self.backend.catch_up(group).await?;
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
         }
-        self.check_fence(group).map(|()| needed)
+        self.check_fence(group).map(|()| read_index)
     }
 
     /// Adds the client's name for the group to a command.
@@ -92,7 +92,7 @@ impl<B: Backend> Gate<B> {
         outcome: &ApplyOutcome,
     ) -> Result<(), Status> {
         if matches!(outcome.result, Err(Refusal::Renamed)) {
-            Err(fenced_off(group))
+            Err(fence_error(group))
         } else if self.chosen.is_some()
             && !self.has_fence(group)
             && self.check_fence(group).is_err()
@@ -104,7 +104,7 @@ impl<B: Backend> Gate<B> {
     }
 }
 
-fn fenced_off(group: GroupId) -> Status {
+fn fence_error(group: GroupId) -> Status {
     BackendError::Unavailable(format!(
         "group {group} was renamed, deleted or replaced: try again"
     ))

@@ -20,7 +20,7 @@ use crate::groups::backend::Backend;
 use crate::groups::route::PortGroup;
 
 /// A group, and the first name by which a certificate or a request has selected it.
-type Choice = (GroupId, Option<Arc<str>>);
+type SelectedGroup = (GroupId, Option<Arc<str>>);
 
 impl<B: Backend> Gate<B> {
     /// Returns the group that a request selects.
@@ -45,15 +45,15 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
         on_refusal: impl FnOnce(),
-    ) -> Result<Choice, Status> {
-        let own = self.certified_choice(extensions)?;
+    ) -> Result<SelectedGroup, Status> {
+        let certified = self.group_of_certificate(extensions)?;
         if let (None, Some(access), Some(names)) =
-            (&own, self.backend.access(), self.client(extensions)?)
+            (&certified, self.backend.access(), self.client(extensions)?)
         {
             let allowed = access.borrow().check_keys(names);
             allowed.inspect_err(|_| on_refusal())?;
         }
-        self.choose(own, metadata, extensions)
+        self.select_group(certified, metadata, extensions)
     }
 
     /// Returns the group that a health check selects ("means"). A client with any role may check any group.
@@ -63,7 +63,7 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
         match self.check_role(extensions, Role::Read) {
-            Ok(()) => Ok(self.choose(None, metadata, extensions)?.0),
+            Ok(()) => Ok(self.select_group(None, metadata, extensions)?.0),
             Err(_) => self.group_of(metadata, extensions),
         }
     }
@@ -71,26 +71,30 @@ impl<B: Backend> Gate<B> {
     /// Combines the group of the client's certificate with the group that the request names. Both must be the same group.
     ///
     /// Fails for a deleted group, and for the directory (the group that lists the cluster's nodes and groups).
-    fn choose(
+    fn select_group(
         &self,
-        own: Option<Choice>,
+        certified: Option<SelectedGroup>,
         metadata: &MetadataMap,
         extensions: &Extensions,
-    ) -> Result<Choice, Status> {
+    ) -> Result<SelectedGroup, Status> {
         let named = self.named(metadata, extensions)?;
-        let named = named.map(|named| self.locate(named)).transpose()?;
-        let (group, name) = match (own, named) {
-            (None, None) => self.locate(self.default_group()?)?,
+        let named = named
+            .map(|named| self.resolve_group_ref(named))
+            .transpose()?;
+        let (group, name) = match (certified, named) {
+            (None, None) => self.resolve_group_ref(self.default_group()?)?,
             (None, Some(choice)) | (Some(choice), None) => choice,
-            (Some(own), Some(named)) if own.0 == named.0 => (own.0, own.1.or(named.1)),
-            (Some((own, _)), Some((named, _))) => {
+            (Some(certified), Some(named)) if certified.0 == named.0 => {
+                (certified.0, certified.1.or(named.1))
+            }
+            (Some((certified, _)), Some((named, _))) => {
                 return Err(Status::permission_denied(format!(
-                    "the client's certificate is for group {own}, not for group {named}"
+                    "the client's certificate is for group {certified}, not for group {named}"
                 )));
             }
         };
-        let is_open = self.backend.records().read().group(group.0).map(is_live);
-        match is_open {
+        let is_live_in_records = self.backend.records().read().group(group.0).map(is_live);
+        match is_live_in_records {
             Some(_) if is_directory(group.0) => Err(Status::permission_denied(format!(
                 "group {group} is the cluster's directory: `multiraft group list` and `multiraft node list` show its records"
             ))),
@@ -103,7 +107,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    fn locate(&self, named: GroupRef) -> Result<Choice, BackendError> {
+    fn resolve_group_ref(&self, named: GroupRef) -> Result<SelectedGroup, BackendError> {
         let name = match &named {
             GroupRef::Name(name) => Some(name.as_str().into()),
             GroupRef::Id(_) => None,
@@ -126,8 +130,8 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
-        let of_port = extensions.get().map(|&PortGroup(group)| group);
-        let Some(group) = of_port.or(self.mode().sole_group()) else {
+        let port_group = extensions.get().map(|&PortGroup(group)| group);
+        let Some(group) = port_group.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);
         };
         match routes.named(metadata, &Extensions::new())? {
@@ -165,7 +169,7 @@ Status::invalid_argument(format!(
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Vec<GroupRef>, Status> {
-        let mut choices = self.in_certificate(extensions)?;
+        let mut choices = self.group_refs_in_certificate(extensions)?;
         choices.extend(self.named(metadata, extensions)?);
         if choices.is_empty() {
             choices.push(self.default_group()?);
@@ -175,7 +179,7 @@ Status::invalid_argument(format!(
 
     /// Returns the groups that a client's certificate names, by host name or by tenant id. A tenant keeps its id when a restore
     /// replaces its group.
-    fn in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
+    fn group_refs_in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let names = names.filter(|_| self.mode().sole_group().is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
@@ -235,8 +239,8 @@ Status::invalid_argument(format!(
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
-            let is_open = self.backend.machine().is_open(group);
-            return Ok((is_root || is_open).then_some(Role::Operate));
+            let is_auth_disabled = self.backend.machine().is_open(group);
+            return Ok((is_root || is_auth_disabled).then_some(Role::Operate));
         }
         let Some(access) = self.backend.access() else {
             return Ok(Some(Role::Operate));
@@ -247,16 +251,21 @@ Status::invalid_argument(format!(
 
     /// Returns the one group to which a client's certificate is restricted, if it names one.
     pub fn certified(&self, extensions: &Extensions) -> Result<Option<GroupId>, Status> {
-        Ok(self.certified_choice(extensions)?.map(|(group, _)| group))
+        Ok(self
+            .group_of_certificate(extensions)?
+            .map(|(group, _)| group))
     }
 
-    fn certified_choice(&self, extensions: &Extensions) -> Result<Option<Choice>, Status> {
+    fn group_of_certificate(
+        &self,
+        extensions: &Extensions,
+    ) -> Result<Option<SelectedGroup>, Status> {
         let Some(names) = self.client(extensions)? else {
             return Ok(None);
         };
         let (mut groups, mut first_name) = (BTreeSet::new(), None);
-        for named in self.in_certificate(extensions)? {
-            let (group, name) = self.locate(named)?;
+        for named in self.group_refs_in_certificate(extensions)? {
+            let (group, name) = self.resolve_group_ref(named)?;
             groups.insert(group);
             first_name = first_name.or(name);
         }
@@ -285,21 +294,21 @@ Status::invalid_argument(format!(
             self.backend.records(),
             self.backend.machine().groups_named(&name),
         );
-        let enrolled = self.node().filter(|_| records.is_enrolled());
-        if let Some(node) = enrolled {
+        let enrolled_node = self.node().filter(|_| records.is_enrolled());
+        if let Some(node) = enrolled_node {
             // The directory's records take precedence over the names in the local replicas.
             groups = names::named(&records.read(), &name, node, groups);
         }
         match groups[..] {
             [group] => Ok(group),
-            [] if enrolled.is_some() => Err(BackendError::UnknownName(name)),
+            [] if enrolled_node.is_some() => Err(BackendError::UnknownName(name)),
             [] => {
-                let once = self.backend.machine().group_once_named(&name);
-                let is_elsewhere = |group: &GroupId| {
-                    let here = self.backend.check_local(*group);
-                    !matches!(here, Err(BackendError::UnknownGroup(_)))
+                let formerly_named = self.backend.machine().group_once_named(&name);
+                let is_known_to_exist = |group: &GroupId| {
+                    let local_check = self.backend.check_local(*group);
+                    !matches!(local_check, Err(BackendError::UnknownGroup(_)))
                 };
-                let known = once.filter(is_elsewhere);
+                let known = formerly_named.filter(is_known_to_exist);
                 known.ok_or(BackendError::UnknownName(name))
             }
             ref groups => Err(BackendError::Ambiguous {

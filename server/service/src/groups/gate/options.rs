@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl<B: Backend> Gate<B> {
     /// Waits until all members of a group support this command format.
     pub(super) async fn await_format(&self, group: GroupId, format: u32) -> Result<(), Status> {
-        let agreed = async {
+        let all_support_format = async {
             while self.backend.command_format(group) < format {
                 self.backend.check_local(group)?;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
-        tokio::time::timeout(FORMAT_TIMEOUT, agreed).await.unwrap_or_else(|_| {
+        tokio::time::timeout(FORMAT_TIMEOUT, all_support_format).await.unwrap_or_else(|_| {
             Err(Status::failed_precondition(format!(
                 "multiraft: this needs command format {format}, which not all members of group {group} have reported: start \
                  or upgrade them (`multiraft cluster version`)"

@@ -85,13 +85,13 @@ impl<B: Backend> Gate<B> {
 
     /// Waits until a stream should move to another member, and returns the status that ends it.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
-        let (alarm, mut outage) = (self.alarm(group), Outage::default());
-        let mut revision = None;
+        let (outage_signal, mut outage) = (self.alarm(group), Outage::default());
+        let mut last_revision = None;
         loop {
-            alarm.notified().await;
+            outage_signal.notified().await;
             // A replica on a slow disk keeps its streams if it still applies entries, unless other nodes should be preferred.
-            let applied = self.backend.machine().revision_now(group).or(revision);
-            if std::mem::replace(&mut revision, applied) != applied
+            let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
+            if std::mem::replace(&mut last_revision, applied_revision) != applied_revision
                 && self.backend.condition() == NodeCondition::Stuck
                 && self.backend.check_useful().is_ok()
             {

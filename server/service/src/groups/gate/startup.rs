@@ -37,7 +37,7 @@ impl<B: Backend> Gate<B> {
     /// stops the next member; 3. the group has no quorum.
     pub(crate) fn awaits_vote(&self) -> bool {
         // The node id of an added member encodes the role ("invitation") with which it was added.
-        let is_waiting = |node: u32| {
+        let is_unpromoted = |node: u32| {
             Invitation::of(node) == Some(Invitation::Voter)
                 && !self
                     .backend
@@ -46,19 +46,19 @@ impl<B: Backend> Gate<B> {
         };
         self.mode().member().is_some()
             && !self.opened.initialized()
-            && self.node().is_some_and(|node| is_waiting(node.get()))
+            && self.node().is_some_and(|node| is_unpromoted(node.get()))
     }
 
     /// Gives a group a random key for signing tokens, if it still has the blank key of a restored database once entry `needed` is
     /// applied.
     pub(crate) async fn replace_blank_key(&self, needed: Index) -> Result<(), Status> {
         let group = EtcdMember::GROUP;
-        let asked = self.ask(group, move |machine| {
+        let blank_key_query = self.ask(group, move |machine| {
             machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
                 Ok(rules.has_blank_key())
             })
         });
-        if let (_, true) = asked.await? {
+        if let (_, true) = blank_key_query.await? {
             let change = Some(Change::Enable(AuthEnabling {
                 token_key: rand::random::<[u8; 32]>().to_vec(),
                 replaces_blank_key: true,

@@ -67,12 +67,12 @@ impl<B: Backend> Gate<B> {
 
     /// Waits for a read barrier, unless the last one is at most [`MAX_STATE_AGE`] old.
     /// A replica that catches up after a restart would estimate from stale keys.
-    async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
-        let (tenant, begin) = (self.tenant(group), Instant::now());
-        let confirmed = *tenant.confirmed.lock();
-        if confirmed.is_none_or(|at| begin - at > MAX_STATE_AGE) {
+    async fn await_recent_state(&self, group: GroupId) -> Result<(), Status> {
+        let (tenant, now) = (self.tenant(group), Instant::now());
+        let last_barrier_at = *tenant.confirmed.lock();
+        if last_barrier_at.is_none_or(|at| now - at > MAX_STATE_AGE) {
             self.barrier(group, false).await?;
-            *tenant.confirmed.lock() = Some(begin);
+            *tenant.confirmed.lock() = Some(now);
         }
         Ok(())
     }
@@ -85,43 +85,44 @@ impl<B: Backend> Gate<B> {
         permit: &Permit<'_>,
         reach: &Reach,
     ) -> Result<ExpensivePermit, Status> {
-        let (mut paid, mut expensive) = (Cost::default(), None);
+        let (mut paid, mut expensive_permit) = (Cost::default(), None);
         loop {
-            self.catch_up(group).await?;
+            self.await_recent_state(group).await?;
             let work = self.work(group, reach).await?;
             self.check_previous_values(reach, work)?;
             let cost = Cost::of_work(work);
-            let due = cost.beyond(paid);
+            let unpaid = cost.beyond(paid);
             // A request does not wait again for a small increase. A growing group would otherwise delay it for ever.
-            if due >= Cost::HEAVY && due > paid {
-                permit.pay(due).await?;
+            if unpaid >= Cost::HEAVY && unpaid > paid {
+                permit.pay(unpaid).await?;
                 paid = cost;
-            } else if expensive.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
+            } else if expensive_permit.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
                 // The request is costly, or can store more bytes than it carries ("multiplies").
-                expensive = Some(Arc::new(self.admission.expensive_writes.take(group).await));
+                expensive_permit =
+                    Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {
-                permit.charge(due);
-                return Ok(expensive);
+                permit.charge(unpaid);
+                return Ok(expensive_permit);
             }
         }
     }
 
     /// Refuses a deletion whose previous values would not fit into a response. They would fill the memory, and then be lost.
     fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
-        let Some(highest) = reach.most_previous_bytes() else {
+        let Some(request_limit) = reach.most_previous_bytes() else {
             return Ok(());
         };
-        let max_bytes = highest.min(self.answers().most());
+        let max_bytes = request_limit.min(self.answers().most());
         if work.read_bytes <= max_bytes as u64 {
             return Ok(());
         }
-        let raise = if max_bytes < highest {
+        let advice = if max_bytes < request_limit {
             ", or raise the node's --answer-memory"
         } else {
             ""
         };
         Err(Status::resource_exhausted(format!(
-            "multiraft: the previous values would have more than {}: delete without them or in parts{raise}",
+            "multiraft: the previous values would have more than {}: delete without them or in parts{advice}",
             ByteSize(max_bytes as u64)
         )))
     }
@@ -143,8 +144,8 @@ impl<B: Backend> Gate<B> {
             let _permit = concurrency_permit;
             backend.propose(group, command, Some(&timeline)).await
         });
-        let lost = |error| Status::internal(format!("the request did not end: {error}"));
-        Ok(proposed.await.map_err(lost)??)
+        let task_error = |error| Status::internal(format!("the request did not end: {error}"));
+        Ok(proposed.await.map_err(task_error)??)
     }
 }
 

@@ -29,7 +29,7 @@ const FILE: &str = "client-addresses";
 const MAX_ENTRIES: usize = 1024;
 /// The number of attempts to ask a peer. The pauses between them double, and take about a minute in all.
 const ATTEMPTS: usize = 10;
-const FIRST_PAUSE: Duration = Duration::from_millis(64);
+const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(64);
 /// The pause before a failed write is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -103,16 +103,16 @@ impl AddressBook {
     /// Records a peer's response. Its entries for other nodes only fill gaps, because they may be older than the local ones.
     fn record_response(&self, from: NodeId, response: PeerResponse) {
         let mut peers = self.peers.lock();
-        if let Some(known) = peers.get_mut(&from.get()) {
+        if let Some(stored) = peers.get_mut(&from.get()) {
             let mut entries = response.directory.iter();
-            let own = entries.find(|entry| entry.node == from.get());
-            let own = own.cloned().unwrap_or_default();
-            let (node, host, port) = (known.node, known.host.clone(), known.port);
-            *known = Entry {
+            let peers_own_entry = entries.find(|entry| entry.node == from.get());
+            let peers_own_entry = peers_own_entry.cloned().unwrap_or_default();
+            let (node, host, port) = (stored.node, stored.host.clone(), stored.port);
+            *stored = Entry {
                 node,
                 host,
                 port,
-                ..own
+                ..peers_own_entry
             };
         }
         for entry in response.directory {
@@ -124,10 +124,12 @@ impl AddressBook {
 
     /// Applies [`MAX_ENTRIES`].
     fn prune(&self, transport: &TcpTransport) {
-        let named = transport.peers();
+        let current_peers = transport.peers();
         let mut peers = self.peers.lock();
         if peers.len() > MAX_ENTRIES {
-            peers.retain(|&node, _| NodeId::new(node).is_some_and(|id| named.contains_key(&id)));
+            peers.retain(|&node, _| {
+                NodeId::new(node).is_some_and(|id| current_peers.contains_key(&id))
+            });
         }
     }
 
@@ -154,7 +156,7 @@ impl HostBackend {
 
     /// Returns this node's entry. `None` if the node listens on all addresses and advertises none.
     pub(crate) fn own_entry(&self) -> Option<Entry> {
-        let (host, port) = self.about.api_address.rsplit_once(':')?;
+        let (host, port) = self.node_info.api_address.rsplit_once(':')?;
         let host = host.trim_matches(['[', ']']);
         let is_unspecified = host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
         (!is_unspecified).then_some(Entry {
@@ -169,7 +171,7 @@ impl HostBackend {
         let Some(transport) = &self.transport else {
             return;
         };
-        let (book, mut asking) = (&self.address_book, JoinSet::new());
+        let (book, mut requests) = (&self.address_book, JoinSet::new());
         let mut saved = book.peers.lock().values().cloned().collect();
         let mut is_saved = true;
         loop {
@@ -177,10 +179,10 @@ impl HostBackend {
                 connected = self.events.take_newly_connected() => {
                     book.record_addresses(transport);
                     for (node, address) in connected {
-                        asking.spawn(ask(Arc::clone(transport), node, address));
+                        requests.spawn(request_address_book(Arc::clone(transport), node, address));
                     }
                 }
-                Some(asked) = asking.join_next() => if let Ok(Some((node, response))) = asked {
+                Some(outcome) = requests.join_next() => if let Ok(Some((node, response))) = outcome {
                     book.record_response(node, response);
                 },
                 // The failed write is repeated below.
@@ -197,7 +199,7 @@ impl HostBackend {
 }
 
 /// Asks a peer for its address book, with retries. A peer that has just started accepts connections before it serves requests.
-async fn ask(
+async fn request_address_book(
     transport: Arc<TcpTransport>,
     node: NodeId,
     address: PeerAddress,
@@ -206,7 +208,7 @@ async fn ask(
         directory: true,
         ..PeerRequest::default()
     };
-    let mut pause = FIRST_PAUSE;
+    let mut pause = FIRST_RETRY_PAUSE;
     for _ in 0..ATTEMPTS {
         match inquire(&transport, node, &address, &request).await {
             Ok(response) => return Some((node, response)),

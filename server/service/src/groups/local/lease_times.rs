@@ -21,32 +21,32 @@ use crate::error::BackendError;
 use crate::groups::Backend;
 
 /// The maximum number of requests in one inquiry, which holds 4 KiB.
-const BATCH: usize = 100;
+const MAX_BATCH_REQUESTS: usize = 100;
 /// The pause between two inquiries to one node.
-const INTERVAL: Duration = Duration::from_millis(5);
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause before a request without a response is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request, and the sender for its response. `None` is sent if the leader's version does not know the request.
-type Waiting = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
+type QueuedRequest = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
 
 /// The queued requests for each node. A node has an entry for as long as a task sends its requests.
 #[derive(Default)]
-pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<Waiting>>>);
+pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<QueuedRequest>>>);
 
 impl Batches {
-    fn push(self: &Arc<Self>, transport: &Arc<TcpTransport>, node: NodeId, waiting: Waiting) {
+    fn push(self: &Arc<Self>, transport: &Arc<TcpTransport>, node: NodeId, queued: QueuedRequest) {
         match self.0.lock().entry(node) {
-            Entry::Occupied(mut queue) => queue.get_mut().push(waiting),
+            Entry::Occupied(mut queue) => queue.get_mut().push(queued),
             Entry::Vacant(queue) => {
-                queue.insert(vec![waiting]);
+                queue.insert(vec![queued]);
                 tokio::spawn(Arc::clone(self).send(Arc::clone(transport), node));
             }
         }
     }
 
     /// Takes the next batch for a node. If the queue is empty, it removes the node's entry and returns `None`.
-    fn take(&self, node: NodeId) -> Option<Vec<Waiting>> {
+    fn take(&self, node: NodeId) -> Option<Vec<QueuedRequest>> {
         let mut queues = self.0.lock();
         let queue = queues.get_mut(&node)?;
         queue.retain(|(_, sender)| !sender.is_closed());
@@ -54,7 +54,7 @@ impl Batches {
             queues.remove(&node);
             return None;
         }
-        Some(queue.drain(..queue.len().min(BATCH)).collect())
+        Some(queue.drain(..queue.len().min(MAX_BATCH_REQUESTS)).collect())
     }
 
     /// Sends batches until none is left. The senders of a failed batch are dropped.
@@ -72,7 +72,7 @@ impl Batches {
                     sender.send(responses.next()).ok();
                 }
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(BATCH_INTERVAL).await;
         }
     }
 }
@@ -85,7 +85,7 @@ impl HostBackend {
         needed: Index,
         id: i64,
     ) -> Result<Duration, BackendError> {
-        let asking = async {
+        let polling = async {
             loop {
                 self.check_local(group)?;
                 if let Some(remaining) = self.ask_leader(group, needed, id).await {
@@ -94,7 +94,7 @@ impl HostBackend {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        let response = tokio::time::timeout(self.request_timeout, asking).await;
+        let response = tokio::time::timeout(self.request_timeout, polling).await;
         response.unwrap_or(Err(BackendError::Timeout))
     }
 
@@ -102,10 +102,10 @@ impl HostBackend {
     /// retry.
     async fn ask_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let leader = self.events.leader(group)?;
-        if leader == self.about.node {
+        if leader == self.node_info.node {
             return self.remaining_as_leader(group, needed, id);
         }
-        let (asked, (sender, response)) = (Instant::now(), oneshot::channel());
+        let (requested_at, (sender, response)) = (Instant::now(), oneshot::channel());
         if let Some(transport) = &self.transport {
             let (GroupId(group), Index(needed)) = (group, needed);
             let request = LeaseRequest { group, needed, id };
@@ -121,14 +121,14 @@ impl HostBackend {
             return Some(time.remaining_without_pauses);
         };
         let remaining = Duration::from_millis(response.remaining_millis?);
-        Some(remaining.saturating_sub(asked.elapsed()))
+        Some(remaining.saturating_sub(requested_at.elapsed()))
     }
 
     /// Returns the remaining time if this node leads.
     /// A deposed leader may still respond: a new leader can only extend the lease, so the result is not too high.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let time = self.machine().lease_time_now(group, needed, id)?;
-        let leads = self.events.leader(group) == Some(self.about.node);
+        let leads = self.events.leader(group) == Some(self.node_info.node);
         (leads && self.events.term(group) == Some(time.term)).then_some(time.remaining)
     }
 

@@ -31,10 +31,10 @@ pub(super) async fn inquire(
 }
 
 /// Asks the node at an address for its cluster id and a group's members.
-/// `guess` has the expected ids of the cluster and the node. The caller need not be a member of that cluster yet.
+/// `expected_ids` has the expected ids of the cluster and the node. The caller need not be a member of that cluster yet.
 pub(crate) async fn members_at(
-    visitor: (&Credentials, &PeerPorts),
-    guess: (u64, NodeId),
+    own_access: (&Credentials, &PeerPorts),
+    expected_ids: (u64, NodeId),
     address: &PeerAddress,
     group: GroupId,
 ) -> Result<(u64, Membership), String> {
@@ -43,9 +43,9 @@ pub(crate) async fn members_at(
         ..PeerRequest::default()
     };
     let request = request.encode_to_vec();
-    let asked = tokio::time::timeout(TIMEOUT, visit(visitor, guess, address, &request));
-    let asked = asked.await.unwrap_or(Err(Error::Silent));
-    let (cluster_id, response) = asked.map_err(|error| error.to_string())?;
+    let outcome = tokio::time::timeout(TIMEOUT, visit(own_access, expected_ids, address, &request));
+    let outcome = outcome.await.unwrap_or(Err(Error::Silent));
+    let (cluster_id, response) = outcome.map_err(|error| error.to_string())?;
     let response = PeerResponse::decode(&response[..]).unwrap_or_default();
     let membership =
         Membership::decode(&response.membership).map_err(|_| "it knows no members yet")?;
@@ -97,14 +97,14 @@ impl HostBackend {
         if request.directory {
             response.directory = self.address_book.entries();
         }
-        let asked_for = GroupId(request.members_of);
+        let requested_group = GroupId(request.members_of);
         if let Some(membership) = self
             .events
-            .membership(asked_for)
-            .filter(|_| self.events.is_ready(asked_for))
+            .membership(requested_group)
+            .filter(|_| self.events.is_ready(requested_group))
         {
             response.membership = membership.encode().into();
-            response.term = self.events.term(asked_for).map_or(0, |term| term.0);
+            response.term = self.events.term(requested_group).map_or(0, |term| term.0);
         }
         let leases = request.leases.iter();
         response.leases = leases

@@ -22,13 +22,17 @@ pub(super) struct Ports {
 impl HostBackend {
     /// Returns the groups' ports that this node should serve.
     pub(crate) fn ports(&self) -> BTreeMap<GroupId, u16> {
-        let logged = self.host.machine().ports().borrow().clone();
-        self.records.ports(self.about.node, logged)
+        let ports_in_replicas = self.host.machine().ports().borrow().clone();
+        self.records.ports(self.node_info.node, ports_in_replicas)
     }
 
     /// Opens a listener for a group's port.
     pub(crate) async fn listen(&self, port: u16) -> Result<TcpListener, String> {
-        let (node, host, port) = (self.about.node, &*self.ports.host, self.shifted_port(port)?);
+        let (node, host, port) = (
+            self.node_info.node,
+            &*self.ports.host,
+            self.shifted_port(port)?,
+        );
         let failure =
             |error| format!("node {node} cannot listen on port {port} of {host}: {error}");
         TcpListener::bind((host, port)).await.map_err(failure)

@@ -25,25 +25,25 @@ const SEARCH_PERIOD: Duration = Duration::from_millis(20);
 impl HostBackend {
     /// Ends the replays of all replicas, until the future is dropped.
     pub(crate) async fn end_replays(self: Arc<Self>) {
-        let (mut asked, mut open) = (BTreeSet::new(), FuturesUnordered::new());
-        let (this, mut next_search, mut is_due) = (&*self, Instant::now(), true);
+        let (mut requested_groups, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
+        let (this, mut next_search, mut needs_search) = (&*self, Instant::now(), true);
         loop {
             tokio::select! {
-                () = self.events.more_replays(), if !is_due => is_due = true,
-                Some(group) = open.next() => is_due |= asked.remove(&group),
-                () = sleep_until(next_search), if is_due => {
-                    let new = self.events.led_replays().into_iter().filter(|(group, _)| asked.insert(*group));
-                    for (group, replay) in new.take(MAX_IN_FLIGHT - open.len()) {
-                        open.push(this.try_to_end(group, replay));
+                () = self.events.more_replays(), if !needs_search => needs_search = true,
+                Some(group) = in_flight.next() => needs_search |= requested_groups.remove(&group),
+                () = sleep_until(next_search), if needs_search => {
+                    let unrequested = self.events.led_replays().into_iter().filter(|(group, _)| requested_groups.insert(*group));
+                    for (group, replay) in unrequested.take(MAX_IN_FLIGHT - in_flight.len()) {
+                        in_flight.push(this.try_end_replay(group, replay));
                     }
-                    (next_search, is_due) = (Instant::now() + SEARCH_PERIOD, false);
+                    (next_search, needs_search) = (Instant::now() + SEARCH_PERIOD, false);
                 }
             }
         }
     }
 
     /// As [`Self::end_replay`], but only logs a failure. Returns the group.
-    async fn try_to_end(&self, group: GroupId, replay: Replay) -> GroupId {
+    async fn try_end_replay(&self, group: GroupId, replay: Replay) -> GroupId {
         if let Err(error) = self.end_replay(group, replay).await {
             tracing::debug!(%group, %error, "a replica has not caught up yet");
         }
@@ -63,7 +63,7 @@ impl HostBackend {
         {
             // A witness has no state. It begins another replay if it gets one.
             Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
-            Err(error) => return Err(self.locate_error(read_error(error))),
+            Err(error) => return Err(self.refine_unknown_group(read_error(error))),
         }
         Ok(())
     }

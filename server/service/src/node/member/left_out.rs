@@ -29,20 +29,20 @@ impl Node {
     /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has found it.
     #[doc(hidden)]
     pub async fn left_out(&self) -> Option<PeerAddress> {
-        let (mut asking, mut busy) = (
+        let (mut polls, mut being_polled) = (
             FuturesUnordered::new(),
             BTreeSet::from([self.parts.about.node]),
         );
         while !self.parts.host.supervision().is_outcast(EtcdMember::GROUP) {
             let membership = self.parts.events.membership(EtcdMember::GROUP);
             for (peer, member) in membership.unwrap_or_default().members {
-                if busy.insert(peer) {
-                    asking.push(self.ask_and_pause(peer, member.address));
+                if being_polled.insert(peer) {
+                    polls.push(self.poll_peer_and_pause(peer, member.address));
                 }
             }
-            match asking.next().await {
+            match polls.next().await {
                 Some((_, Some(address))) => return Some(address),
-                Some((peer, None)) => drop(busy.remove(&peer)),
+                Some((peer, None)) => drop(being_polled.remove(&peer)),
                 None => sleep(PERIOD).await,
             }
         }
@@ -51,7 +51,7 @@ impl Node {
 
     /// Polls one peer. Returns its address at once if it has recovered the group without this member, and `None` after a pause
     /// otherwise.
-    async fn ask_and_pause(
+    async fn poll_peer_and_pause(
         &self,
         peer: NodeId,
         address: PeerAddress,
@@ -59,8 +59,9 @@ impl Node {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
         // A peer that is merely behind may lack this member too, but has seen no later recovery. Each recovery raises the term to a
         // higher multiple of `TERM_LEAP`.
-        if let Some((term, theirs)) = view_of(&parts.transport, peer, &address, group).await
-            && !theirs.members.contains_key(&parts.about.node)
+        if let Some((term, peer_membership)) =
+            view_of(&parts.transport, peer, &address, group).await
+            && !peer_membership.members.contains_key(&parts.about.node)
             && let Some(own) = parts.host.status(&[group]).await.pop()
             && !own.is_joining
             && term / TERM_LEAP > own.term.0 / TERM_LEAP

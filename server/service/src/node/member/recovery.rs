@@ -34,9 +34,9 @@ impl SnapshotView for Database {
 
 /// A snapshot writer that only computes the hash of its input.
 #[derive(Default)]
-struct Hashing(Sha256);
+struct HashingWriter(Sha256);
 
-impl Write for Hashing {
+impl Write for HashingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.update(bytes);
         Ok(bytes.len())
@@ -47,7 +47,7 @@ impl Write for Hashing {
     }
 }
 
-impl SnapshotOut for Hashing {
+impl SnapshotOut for HashingWriter {
     fn begin_file(&mut self, name: &str) -> io::Result<()> {
         self.write_all(name.as_bytes())
     }
@@ -56,7 +56,7 @@ impl SnapshotOut for Hashing {
 /// Verifies a whole etcd database, and returns the hash of the state with which a group would begin. The call blocks.
 #[doc(hidden)]
 pub fn restored_digest(database: &Path) -> io::Result<[u8; 32]> {
-    let mut out = Hashing::default();
+    let mut out = HashingWriter::default();
     Database(database.to_owned()).write_to(&mut out)?;
     Ok(out.0.finalize().into())
 }
@@ -85,14 +85,14 @@ impl Node {
     #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);
-        let mut has_begun = false;
-        let replica = async || {
+        let mut has_started_recovery = false;
+        let replica_status = async || {
             let found = host.status(&[group]).await.pop();
             found
                 .ok_or_else(|| Status::failed_precondition("this member has no data to go on with"))
         };
         loop {
-            let status = replica().await?;
+            let status = replica_status().await?;
             if let Some(failure) = status.failure {
                 return Err(Status::failed_precondition(format!(
                     "this member's data is unusable: {failure}"
@@ -102,17 +102,17 @@ impl Node {
                 && self.parts.gate.backend().read_barrier(group).await.is_ok()
             {
                 // A sole voter needs no recovery, but it may have learners.
-                let members = replica().await?.membership.members;
+                let members = replica_status().await?.membership.members;
                 match members.into_keys().find(|node| *node != own) {
                     Some(other) => drop(self.operations.remove(group, other).await?),
                     None => break,
                 }
-            } else if !has_begun {
+            } else if !has_started_recovery {
                 match host
                     .recover(group, BTreeSet::from([own]), status.seen)
                     .await
                 {
-                    Ok(()) => has_begun = true,
+                    Ok(()) => has_started_recovery = true,
                     // These refusals are temporary or show that no recovery is needed, so the loop checks again.
                     Err(RecoverError::Refused(
                         RecoveryRefusal::HasLeader(_)

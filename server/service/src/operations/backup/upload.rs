@@ -55,9 +55,15 @@ enum Framing {
 
 impl SnapshotView for Upload {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
-        let (incoming, framing) = self.receive()?;
+        let (spool, framing) = self.receive()?;
         let done = self.done.take().expect("a view is written once");
-        let (imported, backup) = incoming.import(self.bump, &mut Cancellable { out, by: &done })?;
+        let (imported, backup) = spool.import(
+            self.bump,
+            &mut Cancellable {
+                out,
+                response_sender: &done,
+            },
+        )?;
         let is_full = self.check_quota(imported.restored)?;
         self.claim
             .extend(Priority::Accepted, imported.restored.bytes)?;
@@ -76,11 +82,11 @@ impl SnapshotView for Upload {
 
 impl Upload {
     /// Spools the whole upload.
-    fn receive(&mut self) -> io::Result<(Incoming, Framing)> {
-        let mut incoming = Incoming::new(tempfile::tempfile_in(&self.dir)?);
+    fn receive(&mut self) -> io::Result<(SpoolFile, Framing)> {
+        let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
         let mut next = self.next_part()?;
         let framing = if next.as_deref().is_some_and(legacy::is_header) {
-            incoming.take(&legacy::MAGIC)?;
+            spool.take(&legacy::MAGIC)?;
             Framing::LegacyParts
         } else {
             Framing::File
@@ -95,15 +101,15 @@ impl Upload {
                 // The reader refuses a part that is too long.
                 Framing::LegacyParts => {
                     let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-                    incoming.take(&length.to_le_bytes())?;
+                    spool.take(&length.to_le_bytes())?;
                 }
             }
             self.claim.extend(Priority::Puts, data.len() as u64)?;
-            incoming.take(&data)?;
+            spool.take(&data)?;
             self.claim.on_written(data.len() as u64);
             next = self.next_part()?;
         }
-        Ok((incoming, framing))
+        Ok((spool, framing))
     }
 
     fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
@@ -130,12 +136,12 @@ impl Upload {
 /// A snapshot writer that fails as soon as the importing client has left.
 struct Cancellable<'a> {
     out: &'a mut dyn SnapshotOut,
-    by: &'a oneshot::Sender<ImportResponse>,
+    response_sender: &'a oneshot::Sender<ImportResponse>,
 }
 
 impl Write for Cancellable<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.by.is_closed() {
+        if self.response_sender.is_closed() {
             return Err(client_left());
         }
         self.out.write(bytes)
@@ -157,41 +163,41 @@ fn client_left() -> io::Error {
 }
 
 /// The spooled file. Its last bytes are held back, because only the end of the upload shows whether they are a hash.
-struct Incoming {
+struct SpoolFile {
     file: File,
     /// The number of bytes in the file.
     bytes: u64,
     synced_bytes: u64,
     /// The last bytes that were received, which are not in the file yet.
-    held: Vec<u8>,
+    tail: Vec<u8>,
     /// The hash of the bytes in the file.
     hasher: Sha256,
 }
 
-impl Incoming {
+impl SpoolFile {
     fn new(file: File) -> Self {
         Self {
             file,
             bytes: 0,
             synced_bytes: 0,
-            held: Vec::new(),
+            tail: Vec::new(),
             hasher: Sha256::new(),
         }
     }
 
     /// Appends data. The last [`HASH_BYTES`] stay in `tail`.
     fn take(&mut self, data: &[u8]) -> io::Result<()> {
-        self.held.extend_from_slice(data);
-        self.write(self.held.len().saturating_sub(HASH_BYTES))
+        self.tail.extend_from_slice(data);
+        self.write(self.tail.len().saturating_sub(HASH_BYTES))
     }
 
     /// Moves the first `count` bytes of `tail` into the file.
     fn write(&mut self, count: usize) -> io::Result<()> {
-        let known = &self.held[..count];
-        self.file.write_all(known)?;
-        self.hasher.update(known);
-        self.bytes += known.len() as u64;
-        self.held.drain(..count);
+        let flushed = &self.tail[..count];
+        self.file.write_all(flushed)?;
+        self.hasher.update(flushed);
+        self.bytes += flushed.len() as u64;
+        self.tail.drain(..count);
         if self.bytes - self.synced_bytes >= SYNC_BYTES {
             self.file.sync_data()?;
             self.synced_bytes = self.bytes;
@@ -204,7 +210,7 @@ impl Incoming {
         let mut magic = [0; legacy::MAGIC.len()];
         let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;
         let (imported, bytes, sha256) = if is_legacy {
-            self.write(self.held.len())?;
+            self.write(self.tail.len())?;
             self.file.rewind()?;
             let (imported, checksum) = legacy::import_bumped(BufReader::new(self.file), bump, out)?;
             (imported, checksum.bytes, checksum.sha256)
@@ -226,12 +232,12 @@ impl Incoming {
 
     /// Completes an etcd snapshot, and verifies its hash if it has one. Returns the file, its length and its hash.
     fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
-        let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.held.len() == HASH_BYTES;
+        let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.tail.len() == HASH_BYTES;
         if !has_hash {
-            self.write(self.held.len())?;
+            self.write(self.tail.len())?;
         }
         let sha256 = self.hasher.finalize().to_vec();
-        if has_hash && sha256 != self.held {
+        if has_hash && sha256 != self.tail {
             return Err(invalid("its hash is not right"));
         }
         Ok((self.file, self.bytes, sha256))
@@ -252,7 +258,7 @@ mod tests {
     #[test]
     fn the_spooled_file_is_synced_as_it_grows() {
         // The device takes each write and refuses each sync, so the first error marks the first sync.
-        let mut incoming = Incoming::new(File::create("/dev/null").expect("it exists"));
+        let mut incoming = SpoolFile::new(File::create("/dev/null").expect("it exists"));
         let part = vec![0; MAX_PART_BYTES];
         let error = (0..32).find_map(|_| incoming.take(&part).err());
         assert_eq!(error.map(|it| it.kind()), Some(ErrorKind::InvalidInput));

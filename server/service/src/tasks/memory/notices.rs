@@ -28,12 +28,12 @@ const GROUPS_PER_NOTICE: usize = 800;
 #[derive(Default)]
 pub(super) struct Notifier {
     /// The last notice to each peer that may still enforce a stop.
-    sent: BTreeMap<NodeId, Sent>,
+    sent: BTreeMap<NodeId, SentNotice>,
     /// The notices in flight. Each returns its peer, and whether the peer has confirmed that all stops have ended.
     calls: JoinSet<(NodeId, bool)>,
 }
 
-struct Sent {
+struct SentNotice {
     at: Instant,
     stops: Stops,
     is_in_flight: bool,
@@ -47,10 +47,10 @@ impl Notifier {
             return;
         }
         for (peer, address) in node.transport.peers() {
-            if !self.is_due(peer, stops) {
+            if !self.needs_notice(peer, stops) {
                 continue;
             }
-            let sent = Sent {
+            let sent = SentNotice {
                 at: Instant::now(),
                 stops: stops.clone(),
                 is_in_flight: true,
@@ -58,20 +58,20 @@ impl Notifier {
             self.sent.insert(peer, sent);
             let transport = Arc::clone(&node.transport);
             let notices = split(stops);
-            let is_last = stops.is_empty();
+            let ends_all_stops = stops.is_empty();
             self.calls.spawn(async move {
                 let outcome = deliver(&transport, peer, &address, notices).await;
                 if let Err(error) = &outcome {
                     tracing::debug!(%peer, %error, "a peer has missed a notice about memory");
                 }
-                (peer, is_last && outcome.is_ok())
+                (peer, ends_all_stops && outcome.is_ok())
             });
         }
     }
 
     fn collect_outcomes(&mut self) {
-        while let Some(Ok((peer, is_released))) = self.calls.try_join_next() {
-            if is_released {
+        while let Some(Ok((peer, has_confirmed_end))) = self.calls.try_join_next() {
+            if has_confirmed_end {
                 self.sent.remove(&peer);
             } else if let Some(sent) = self.sent.get_mut(&peer) {
                 sent.is_in_flight = false;
@@ -79,7 +79,7 @@ impl Notifier {
         }
     }
 
-    fn is_due(&self, peer: NodeId, stops: &Stops) -> bool {
+    fn needs_notice(&self, peer: NodeId, stops: &Stops) -> bool {
         match self.sent.get(&peer) {
             Some(sent) if sent.is_in_flight => false,
             Some(sent) => sent.stops != *stops || sent.at.elapsed() >= REPEAT_INTERVAL,
@@ -90,17 +90,17 @@ impl Notifier {
 
 /// Splits the stops into notices, whose ranges together cover all group ids.
 fn split(stops: &Stops) -> Vec<MemoryNotice> {
-    let from = |first_group| MemoryNotice {
+    let notice_from = |first_group| MemoryNotice {
         first_group,
         last_group: u32::MAX,
         ..MemoryNotice::default()
     };
     let mut notices = Vec::new();
-    let mut notice = from(0);
+    let mut notice = notice_from(0);
     for (&GroupId(id), stop) in stops {
         if notice.limited_groups.len() + notice.stopped_groups.len() == GROUPS_PER_NOTICE {
             notice.last_group = id - 1;
-            notices.push(std::mem::replace(&mut notice, from(id)));
+            notices.push(std::mem::replace(&mut notice, notice_from(id)));
         }
         match stop {
             // `Large` refuses only large requests that add data, and `All` refuses all of them.

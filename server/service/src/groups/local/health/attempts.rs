@@ -25,22 +25,22 @@ pub(crate) struct Attempt<'a> {
     /// The member that is to serve the call.
     member: NodeId,
     /// The time at which `member` got the call.
-    asked: Duration,
+    sent_to_member_at: Duration,
     /// The time at which the call started. It is earlier than `sent_to_member_at` if the call has moved to another member.
-    began: Duration,
+    started_at: Duration,
     has_succeeded: bool,
 }
 
 impl Attempts {
     /// Starts timing a call that `member` is to serve.
     pub fn begin(&self, group: GroupId, member: NodeId) -> Attempt<'_> {
-        let began = now();
+        let started_at = now();
         Attempt {
             attempts: self,
             group,
             member,
-            asked: began,
-            began,
+            sent_to_member_at: started_at,
+            started_at,
             has_succeeded: false,
         }
     }
@@ -52,13 +52,13 @@ impl Attempts {
 
     /// Returns the groups with a long streak of failed calls, each with the member that was to serve the last one.
     pub(super) fn failing(&self) -> BTreeMap<GroupId, NodeId> {
-        self.change(|calls| calls.failing(now()))
+        self.update_calls(|calls| calls.failing(now()))
     }
 
     /// Updates the record of calls, and refreshes `has_streaks`.
-    fn change<T>(&self, change: impl FnOnce(&mut Calls) -> T) -> T {
+    fn update_calls<T>(&self, update: impl FnOnce(&mut Calls) -> T) -> T {
         let mut calls = self.calls.lock();
-        let result = change(&mut calls);
+        let result = update(&mut calls);
         self.has_streaks
             .store(calls.has_streaks(), Ordering::Relaxed);
         result
@@ -69,9 +69,10 @@ impl Attempt<'_> {
     /// Records that the call moves on to this member. The previous member counts as slow.
     pub fn pass_to(&mut self, member: NodeId) {
         if member != self.member {
-            self.asked = now();
-            self.attempts
-                .change(|calls| calls.on_late(self.asked, self.group, self.member));
+            self.sent_to_member_at = now();
+            self.attempts.update_calls(|calls| {
+                calls.on_late(self.sent_to_member_at, self.group, self.member);
+            });
             self.member = member;
         }
     }
@@ -87,13 +88,13 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let (now, attempts) = (now(), self.attempts);
         // The member counts as slow, whether or not the call has succeeded.
-        if now >= self.asked + LONG_WAIT {
-            attempts.change(|calls| calls.on_late(now, self.group, self.member));
+        if now >= self.sent_to_member_at + LONG_WAIT {
+            attempts.update_calls(|calls| calls.on_late(now, self.group, self.member));
         }
         if self.has_succeeded && attempts.has_streaks.load(Ordering::Relaxed) {
-            attempts.change(|calls| calls.on_success(self.group));
-        } else if !self.has_succeeded && now >= self.began + LONG_WAIT {
-            attempts.change(|calls| calls.on_failure(now, self.group, self.member));
+            attempts.update_calls(|calls| calls.on_success(self.group));
+        } else if !self.has_succeeded && now >= self.started_at + LONG_WAIT {
+            attempts.update_calls(|calls| calls.on_failure(now, self.group, self.member));
         }
     }
 }

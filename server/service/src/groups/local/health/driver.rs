@@ -40,21 +40,25 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         // This runs one step, which queues the actions below.
         node.judge();
         // On a full disk, these groups may use the reserved space, because they have no quorum without a full voter.
-        let needing = Arc::clone(&node.gate.backend().verdicts().needing);
+        let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
-            account.set_needed(Arc::clone(&needing));
+            account.set_needed(Arc::clone(&groups_using_reserve));
         }
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
             match action {
                 Action::Ask(peer, kind) => {
-                    drop(tasks.spawn_boxed(ask(node.clone(), peer, kind)));
+                    drop(tasks.spawn_boxed(check_peer(node.clone(), peer, kind)));
                 }
                 Action::Notify(peer, parts) => {
-                    drop(tasks.spawn_boxed(notify(node.clone(), peer, parts)));
+                    drop(tasks.spawn_boxed(send_disk_notice(node.clone(), peer, parts)));
                 }
-                Action::Visit(scope) => drop(tasks.spawn_boxed(visit(node.clone(), scope))),
-                Action::Test(group) => drop(tasks.spawn_boxed(test(node.clone(), group))),
+                Action::Visit(scope) => {
+                    drop(tasks.spawn_boxed(read_replication_progress(node.clone(), scope)));
+                }
+                Action::Test(group) => {
+                    drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
+                }
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, successor) => {
                     node.host.transfer_leadership(group, successor);
@@ -80,7 +84,7 @@ fn look_at_reads(node: &NodeParts) {
 }
 
 /// Sends a health check to a peer.
-async fn ask(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
+async fn check_peer(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
     match send(&node, peer, &kind.request()).await {
         Some(response) => Input::Responded(peer, response.health),
         None => Input::NoResponse(peer),
@@ -88,7 +92,7 @@ async fn ask(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
 }
 
 /// Sends the parts of a notice about this node's disk space, until one fails.
-async fn notify(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Input {
+async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Input {
     for part in parts.iter() {
         if send(&node, peer, part).await.is_none() {
             break;
@@ -98,8 +102,13 @@ async fn notify(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Inp
 }
 
 async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<PeerResponse> {
-    let recorded = || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
-    let address = node.transport.peers().remove(&peer).or_else(recorded)?;
+    let recorded_address =
+        || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
+    let address = node
+        .transport
+        .peers()
+        .remove(&peer)
+        .or_else(recorded_address)?;
     inquire(&node.transport, peer, &address, request)
         .await
         .inspect_err(|error| tracing::debug!(%peer, %error, "a peer has not responded"))
@@ -107,7 +116,7 @@ async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<P
 }
 
 /// Tests whether the local replica of a group can get and apply a read index.
-async fn test(node: NodeParts, group: GroupId) -> Input {
+async fn test_read_index(node: NodeParts, group: GroupId) -> Input {
     let request_timeout = node.gate.backend().request_timeout;
     match node.host.read_index_within(group, request_timeout).await {
         Ok(_) => Input::TestPassed(group),
@@ -116,7 +125,7 @@ async fn test(node: NodeParts, group: GroupId) -> Input {
 }
 
 /// Reads the followers' progress in the groups that this node leads: in all of them, or in those with a lagging follower.
-async fn visit(node: NodeParts, scope: Scope) -> Input {
+async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
     let groups = match scope {
         Scope::All => node.events.led(),
         Scope::Lagging => {

@@ -94,8 +94,8 @@ impl HostBackend {
     /// Returns the state of a local replica. A replica that has stopped permanently counts as absent.
     pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
         let (standing, leader) = self.events.standing_and_leader(group);
-        let has_stopped =
-            self.host.metrics().fenced.get() != 0 || self.records.is_sealed(group, self.about.node);
+        let has_stopped = self.host.metrics().fenced.get() != 0
+            || self.records.is_sealed(group, self.node_info.node);
         Replica {
             standing: if has_stopped {
                 Standing::Absent
@@ -109,15 +109,16 @@ impl HostBackend {
 
     /// Returns the groups whose record lists this node as a voter, but which have no local replica.
     pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
-        let (here, catalog) = (self.events.groups(), self.catalog());
-        let tenants = catalog
+        let (local_groups, catalog) = (self.events.groups(), self.catalog());
+        let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
-        let due = tenants
+        let expected = ordinary_groups
             .chain(catalog.directory())
-            .filter(|record| record.state() == State::Active && stays(record, self.about.node));
-        let due = due.map(|record| GroupId(record.group_id));
-        due.filter(|group| here.binary_search(group).is_err())
+            .filter(|record| record.state() == State::Active && stays(record, self.node_info.node));
+        let expected = expected.map(|record| GroupId(record.group_id));
+        expected
+            .filter(|group| local_groups.binary_search(group).is_err())
             .collect()
     }
 }
