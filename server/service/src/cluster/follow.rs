@@ -116,7 +116,8 @@ impl Agent {
 
     /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
     ///
-    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `directory_leader` nor ask the
+    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `directory_leader`
+    /// nor ask the
     /// directory to replace it.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);

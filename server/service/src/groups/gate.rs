@@ -1,6 +1,8 @@
 //! The gate, through which every request of the etcd API reaches its group.
 //!
 //! It finds the group, applies the admission checks, proposes the write or runs the read, and fills in the response header.
+//!
+//! In the names of methods, to "ask" is to query the local state machine, and a "barrier" is the wait for a read index.
 
 pub(crate) mod call;
 mod counting;

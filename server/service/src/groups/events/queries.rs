@@ -75,7 +75,8 @@ impl EventHub {
             .map_or(0, |group| group.leader_changes)
     }
 
-    /// Returns the command format (the version of the commands' encoding) that `read_format` reads from a group's membership, or `None` if
+    /// Returns the command format (the version of the commands' encoding) that `read_format` reads from a group's membership, or
+    /// `None` if
     /// the group has no local replica.
     pub(crate) fn format(
         &self,

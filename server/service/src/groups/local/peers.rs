@@ -31,7 +31,7 @@ pub(super) async fn inquire(
 }
 
 /// Asks the node at an address for its cluster id and a group's members.
-/// `expected_ids` has the expected ids of the cluster and the node. The caller need not be a member of that cluster yet.
+/// `expected_ids` are those of the cluster and the node. The caller need not be a member of that cluster yet.
 pub(crate) async fn members_at(
     own_access: (&Credentials, &PeerPorts),
     expected_ids: (u64, NodeId),

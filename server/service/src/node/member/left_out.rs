@@ -57,8 +57,8 @@ impl Node {
         address: PeerAddress,
     ) -> (NodeId, Option<PeerAddress>) {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
-        // A peer that is merely behind may lack this member too, but has seen no later recovery. Each recovery raises the term to a
-        // higher multiple of `TERM_LEAP`.
+        // A peer that is merely behind may lack this member too, but has seen no later recovery.
+        // Each recovery advances the term by `TERM_LEAP`.
         if let Some((term, peer_membership)) =
             view_of(&parts.transport, peer, &address, group).await
             && !peer_membership.members.contains_key(&parts.about.node)

@@ -1,4 +1,5 @@
-//! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks.
+//! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks. A call is slow ("late")
+//! if it takes [`LONG_WAIT`] or longer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
