@@ -218,12 +218,11 @@ impl Node {
         let tls = certificates(config, member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
-        let api_address = client_address(config, &api);
-        let transport =
-            bind_transport(config, &member, &log, &snapshots, api_address.clone()).await?;
+        let api_addr = client_address(config, &api);
+        let transport = bind_transport(config, &member, &log, &snapshots, api_addr.clone()).await?;
         records.admit_peers(&transport);
         transport.find_peers(settings.join.clone());
-        let about = about(config, &log, &api_address, &transport);
+        let about = about(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         events.left_to(left_groups(&log, config.node));
         let mut waker_tasks = JoinSet::new();
@@ -262,7 +261,7 @@ impl Node {
         };
         set_limits(&parts, config);
         let operations = Operations::new(parts.clone(), bucket);
-        let metrics_page = Arc::new(Metrics {
+        let page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
             registry: series::registry(&parts, &snapshots, &*disk),
             calls: Arc::default(),
@@ -270,7 +269,7 @@ impl Node {
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = listeners::serve_metrics(&settings, &metrics_page).await?;
+        let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
@@ -279,28 +278,16 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
-        let clocks_compared = clocks::spawn(&parts, &mut background);
-        let shipping =
-            backup::Shipping::start(operations.shipper.clone().zip(closer), clocks_compared);
+        let clock_check = clocks::spawn(&parts, &mut background);
+        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), clock_check);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
-        let mut api_listener =
-            Listener::new(api, tls, process::files_for_clients(), connection_rate);
-        background.spawn_boxed(group_ports::keep(
-            parts.clone(),
-            api_listener.extra_listeners(),
-        ));
-        listeners::open(&settings, &mut api_listener, &mut background).await?;
-        let server = serve(
-            &operations,
-            health_service,
-            metrics_page,
-            console,
-            api_listener,
-            stopped,
-        )?;
+        let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
+        background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
+        listeners::open(&settings, &mut port, &mut background).await?;
+        let server = serve(&operations, health_service, page, console, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {

@@ -101,7 +101,8 @@ pub(super) struct BackupArgs {
     #[command(flatten)]
     access: AccessArgs,
     /// The time between two uploads of a group that changes.
-    #[arg(long, env = "MULTIRAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration, default_value = DEFAULT_INTERVAL,
+    #[arg(long, env = "MULTIRAFT_BACKUP_INTERVAL", value_name = "TIME", value_parser = parse_duration,
+        default_value = DEFAULT_INTERVAL,
         help_heading = HEADING)]
     backup_interval: Duration,
     /// The time for which each point can be restored.
