@@ -282,8 +282,7 @@ impl EventSink for EventHub {
                     let nodes = membership.members.keys();
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
-                    let members: Vec<Event> =
-                        kinds.map(|kind| timestamped_event(now, kind)).collect();
+                    let members: Vec<Event> = kinds.map(|kind| timestamped(now, kind)).collect();
                     self.on_loaded(&mut node_state, group, &membership);
                     for event in &members {
                         self.publish_state(&node_state, group, event.clone());
@@ -301,7 +300,7 @@ impl EventSink for EventHub {
                         self.on_admitted(&mut node_state, group, now);
                     }
                     for node in changed {
-                        let event = timestamped_event(now, membership_changed(group, node));
+                        let event = timestamped(now, membership_changed(group, node));
                         self.publish_state(&node_state, group, event);
                     }
                     let group_state = node_state.groups.entry(group).or_default();
@@ -309,7 +308,7 @@ impl EventSink for EventHub {
                     members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
                     let nodes = membership.members.keys();
                     let nodes =
-                        nodes.map(|&node| timestamped_event(now, membership_changed(group, node)));
+                        nodes.map(|&node| timestamped(now, membership_changed(group, node)));
                     members.extend(nodes);
                     group_state.membership = membership;
                 }
@@ -328,7 +327,7 @@ impl EventSink for EventHub {
                         term: term.0,
                         leader: leader.map_or(0, |node| u64::from(node.get())),
                     };
-                    let event = timestamped_event(now, Kind::LeaderUpdated(updated));
+                    let event = timestamped(now, Kind::LeaderUpdated(updated));
                     group_state.record_leader(term, leader, now);
                     group_state.leader = Some((term, leader, event.clone()));
                     node_state.record_leader(group, leader);
@@ -363,10 +362,9 @@ impl EventSink for EventHub {
                     group,
                     index,
                     event,
-                } => self.feed.publish(timestamped_event(
-                    now,
-                    snapshot_event(group.0, index.0, event),
-                )),
+                } => self
+                    .feed
+                    .publish(timestamped(now, snapshot_event(group.0, index.0, event))),
             }
         }
         if !node_state.replays.is_empty() {
@@ -390,11 +388,11 @@ impl ConnectionSink for EventHub {
         let mut node_state = self.node_state.lock();
         let now = SystemTime::now();
         let failed =
-            |info| timestamped_event(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
+            |info| timestamped(now, Kind::ConnectionFailed(ConnectionFailedEvent { info }));
         let event = match state {
             ConnectionState::Established => {
                 let established = ConnectionEstablishedEvent { info };
-                let event = timestamped_event(now, Kind::ConnectionEstablished(established));
+                let event = timestamped(now, Kind::ConnectionEstablished(established));
                 let open_connections = node_state.connections.entry((node, kind)).or_default();
                 open_connections.push((address.clone(), event.clone()));
                 if kind == ConnectionKind::Messages {
@@ -417,7 +415,7 @@ impl ConnectionSink for EventHub {
     }
 }
 
-fn timestamped_event(at: SystemTime, kind: Kind) -> Event {
+fn timestamped(at: SystemTime, kind: Kind) -> Event {
     Event {
         timestamp: Some(at.into()),
         event: Some(kind),
