@@ -19,7 +19,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// The writers start together, after this delay plus [`THREAD_DELAY`] for each thread that has to be spawned.
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
-/// With steady compaction, a group compacts its log once in this many appends, and keeps the entries of as many appends.
+/// The number of appends between two compactions of a group, with steady compaction. The entries of that many appends are kept.
 const COMPACT_EACH: u64 = 64;
 
 /// The parameters of one run of the append workload.
@@ -27,13 +27,15 @@ const COMPACT_EACH: u64 = 64;
 pub(super) struct Plan {
     pub(super) groups: u32,
     pub(super) writers: u32,
-    /// Whether the writers behave like a node's shards, which leave the disk writes to the log's own thread.
+    /// Whether the writers behave like a node's shards (the threads that run its groups), which leave the disk writes to the
+    /// log's own thread.
     pub(super) is_asynchronous: bool,
     /// The number of entries in one append.
     pub(super) batch: u64,
     /// The number of groups to which a thread appends before it waits. These appends form one round.
     pub(super) depth: u32,
     pub(super) warmup: Duration,
+    /// The length of the measurement window.
     pub(super) seconds: Duration,
     /// Whether the groups compact their logs during the run.
     pub(super) compaction: Compaction,
@@ -55,6 +57,7 @@ pub(super) struct Measurement {
     pub(super) log_bytes: u64,
     /// The latencies of the appends, in nanoseconds.
     pub(super) latency: Histogram<u64>,
+    /// The increase of the resource counters during the window.
     pub(super) spent: Counters,
     /// The id, first index and last index of each group that was appended to.
     pub(super) bounds: Vec<(u32, u64, u64)>,
@@ -78,11 +81,14 @@ struct Window {
 struct GroupState {
     group: u32,
     appends: u64,
+    /// The index of the group's last entry.
     last: u64,
+    /// The index up to which the group's log is compacted.
     compacted: u64,
 }
 
 impl GroupState {
+    /// Returns the group's next append, and advances the state past it.
     fn next(&mut self, plan: &Plan) -> Append {
         self.appends += 1;
         let kept = COMPACT_EACH * plan.batch;
@@ -177,7 +183,7 @@ pub(super) fn run(
         }
         failed.map_or(Ok(()), Err)?;
         (measurement.time, measurement.log_bytes, measurement.spent) = ended?;
-        // Each round of a writer needs its own sync. The counter can miss that of the first round, which may start before the
+        // Each round of a writer needs its own sync. The counter may miss the first round's sync, which can start before the
         // window.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
         Ok(measurement)

@@ -32,6 +32,7 @@ pub enum CommandError {
     },
 }
 
+/// Awaits a benchmark, and converts its error into a [`CommandError`]. `what` names the command.
 pub(crate) async fn adapt(what: &'static str, running: Running) -> Result<(), CommandError> {
     use internal::Error::{Bench, Client, Output};
     let failed = |source| CommandError::Node { what, source };

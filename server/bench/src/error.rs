@@ -31,11 +31,13 @@ pub enum BenchError {
     },
     #[error(transparent)]
     Log(#[from] multiraft_logdb::Error),
+    /// The log has refused a read or a write.
     #[error(transparent)]
     Refused(#[from] multiraft_engine::traits::LogError),
     /// A signal has stopped the benchmark.
     #[error("stopped")]
     Stopped,
+    /// The run has exceeded its time limit.
     #[error("the run took longer than --limit: raise it, or measure less")]
     Limit,
     /// The data that was read back differs from the data that was written. This is a bug, so no result is reported.

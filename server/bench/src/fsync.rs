@@ -62,6 +62,7 @@ pub struct FsyncArgs {
     json: bool,
 }
 
+/// The results for one number of groups: with the shared log (`batched`), and with a file for each group (`unbatched`).
 #[derive(Serialize)]
 struct Row {
     groups: u32,
@@ -69,6 +70,7 @@ struct Row {
     unbatched: Figures,
 }
 
+/// The results of one side of the comparison.
 #[derive(Serialize)]
 struct Figures {
     appends_per_fsync: Figure,
@@ -84,6 +86,7 @@ pub(crate) fn start(args: FsyncArgs) -> Running {
     })
 }
 
+/// Measures each number of groups, prints the results, and writes the plot if one was requested.
 fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     args.plot.as_deref().map_or(Ok(()), check_new)?;
     let counts: BTreeSet<u32> = args.groups.iter().copied().collect();
@@ -125,6 +128,7 @@ fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchErro
     }
 }
 
+/// Measures both sides for one number of groups.
 fn measure(
     args: &FsyncArgs,
     groups: u32,

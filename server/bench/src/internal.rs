@@ -38,9 +38,10 @@ pub enum Command<Connection: Args> {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Play many Kubernetes control planes against any etcd v3 endpoint.
+    /// Simulate many Kubernetes control planes against any etcd v3 endpoint.
     ///
-    /// The benchmark writes keys below /multiraft-bench/. They stay there, unless it has created their groups.
+    /// The benchmark writes keys below /multiraft-bench/. The keys remain afterwards, except in groups that the benchmark has
+    /// created.
     #[command(after_long_help = "Examples:\n  \
         multiraft bench tenants --tenants 3\n  \
         multiraft bench tenants --isolation prefix --endpoint 127.0.0.1:2379 --html etcd.html")]
@@ -53,7 +54,7 @@ pub enum Command<Connection: Args> {
 }
 
 impl<Connection: Args> Command<Connection> {
-    /// Starts the benchmark. `read` converts the connection flags into the client's options, and whether the output is JSON.
+    /// Starts the benchmark. `read` takes the connection flags, and returns the client's options and whether the output is JSON.
     pub fn run(self, read: fn(&Connection) -> (Options, bool)) -> Running {
         match self {
             Self::Fsync(args) => fsync::start(args),

@@ -24,6 +24,7 @@ use crate::stop::{POLL, Signals, Stop};
 use crate::usage::{Servers, Usage};
 use crate::{Figure, Latency, OutputFormat, print, print_line, spinner};
 
+/// The command's name in error messages.
 const WHAT: &str = "bench kv";
 /// The number of workers that write each key once, before the measurement.
 const FILL_WORKERS: u32 = 64;
@@ -81,6 +82,7 @@ struct Row {
 #[inline(never)]
 pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
+        // This read fails early if a process id is wrong.
         Usage::of(&args.pids)?;
         let mut clients = Vec::new();
         for endpoint in &options.endpoints {
@@ -104,14 +106,17 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -
     })
 }
 
+/// The state that all workers share.
 struct Load {
     args: KvBenchArgs,
     clients: Vec<Client>,
+    /// The random prefix of this run's keys.
     prefix: String,
     stop: Stop,
 }
 
 impl Load {
+    /// Writes each key once, runs all measurements, and prints the results.
     async fn report(self: &Arc<Self>, format: OutputFormat) -> Result<(), Error> {
         let bar = spinner("puts and gets");
         bar.enable_steady_tick(POLL);
@@ -146,6 +151,7 @@ impl Load {
         outcome
     }
 
+    /// Writes one worker's share of the keys.
     async fn fill(self: Arc<Self>, worker: u32) -> Result<(), Error> {
         for key in (worker..self.args.keys).step_by(FILL_WORKERS as usize) {
             self.stop.check()?;
@@ -192,6 +198,7 @@ impl Load {
             let (key, began) = (rand::random_range(0..self.args.keys), Instant::now());
             match call {
                 Call::Put => self.put(client, key).await?,
+                // The key exists, as expected.
                 Call::Get if self.get(client, key).await? => {}
                 Call::Get => {
                     let message = format!(
@@ -235,6 +242,7 @@ impl Load {
     async fn delete_keys(&self) -> Result<(), Error> {
         let delete = self.request(DeleteRangeRequest {
             key: format!("{}/", self.prefix).into(),
+            // `0` is the byte after `/`, so the range covers the whole prefix.
             range_end: format!("{}0", self.prefix).into(),
             ..DeleteRangeRequest::default()
         });

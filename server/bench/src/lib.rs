@@ -80,6 +80,7 @@ use crate::args::{
     LogWorkload, Variant,
 };
 
+/// The command's name in error messages.
 const WHAT: &str = "bench log";
 /// The operations in flight of `--latency-curve`.
 const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
@@ -238,6 +239,7 @@ impl OutputFormat {
     }
 }
 
+/// Runs a benchmark of the log, and prints its report.
 fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
     let format = OutputFormat::of_json_flag(args.json);
     match &args.workload {
@@ -289,6 +291,7 @@ fn check_intact(is_intact: bool) -> Result<(), Error> {
     ))
 }
 
+/// Returns the parameters of an append run. `warmup` and `seconds` are the defaults for flags that were not given.
 fn plan(args: &AppendBenchArgs, warmup: Duration, seconds: Duration) -> Plan {
     Plan {
         groups: args.groups,

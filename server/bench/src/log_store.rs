@@ -15,6 +15,7 @@ use super::store::{Append, Store, Writer};
 use super::work_dir::check_free_space;
 use super::{BenchError, Stop};
 
+/// The term of all entries.
 const TERM: Term = Term(1);
 /// [`LogStore::load`] waits for the disk each time it has appended this many bytes of payload.
 const LOAD_WINDOW_BYTES: u64 = 16 << 20;
@@ -111,6 +112,7 @@ impl LogStore {
         rounds: impl Iterator<Item = Vec<Append>>,
         mut on_entries: impl FnMut(u64),
     ) -> Result<(), BenchError> {
+        // A ticket is the sequence number of a batch.
         let (mut ticket, mut waiting) = (0, 0);
         for round in rounds {
             let writes = self.encode(&round);
@@ -148,6 +150,7 @@ impl LogStore {
         self.log.close();
     }
 
+    /// Converts a round (the appends that one thread submits together) into writes for the log.
     pub(super) fn encode(&self, round: &[Append]) -> Vec<GroupWrite> {
         let writes = round.iter().map(|append| {
             let entries = (append.first..=append.last()).map(|index| {
@@ -184,6 +187,7 @@ impl Store for LogStore {
     }
 
     fn check(&self) -> Result<(), BenchError> {
+        // The log is short of disk space. The check below returns the error with the exact amounts.
         if !self.log.has_room() {
             let needed = self.options.min_free_bytes + self.options.segment_bytes;
             check_free_space(&self.options.dir, needed)?;

@@ -87,6 +87,7 @@ fn device(dir: &Path) -> (u64, u64) {
         let field = text.split_whitespace().nth(nth);
         field.and_then(|field| field.parse().ok()).unwrap_or(0)
     };
+    // Counted from 0, field 6 has the written sectors, and field 15 the completed flushes.
     (field(6) * SECTOR_BYTES, field(15))
 }
 
@@ -130,6 +131,7 @@ pub(super) fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path)) {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => for_each_file(&entry.path(), visit),
             Ok(_) => visit(&entry.path()),
+            // The entry has been deleted meanwhile.
             Err(_) => {}
         }
     }

@@ -1,4 +1,6 @@
 //! Renders benchmark results as SVG charts, and as a self-contained HTML page with charts, a table and the raw data.
+//!
+//! A sweep runs the append workload for many combinations ("cells") of groups and writer threads.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -133,6 +135,7 @@ fn curves(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
     sweep.groups().into_iter().map(curve).collect()
 }
 
+/// Renders one chart as an HTML `<figure>`.
 fn figure(
     title: &str,
     axis: Axis,
@@ -159,6 +162,7 @@ pub(super) fn panels(axis: Axis, charts: &[(&str, [Curve; 2]); 3]) -> Result<Str
     Ok(svg)
 }
 
+/// Draws a chart with two logarithmic axes.
 fn draw(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
     title: &str,
@@ -178,6 +182,7 @@ fn draw(
         .y_label_area_size(80)
         .build_cartesian_2d(
             (fewest..most).log_scale().base(2.0),
+            // The factor leaves a margin above and below the curves.
             (lowest / 1.2..highest * 1.2).log_scale(),
         )?;
     let font = ("sans-serif", LABEL_PIXELS);

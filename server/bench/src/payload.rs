@@ -13,6 +13,7 @@ const POOL_BYTES: usize = 4 << 20;
 /// Returns the payload of entry `index` of `group`. It is a slice of one random pool, at an offset derived from both numbers.
 pub(super) fn payload(group: u32, index: u64, bytes: u32) -> Bytes {
     let bytes = bytes.min(MAX_PAYLOAD_BYTES) as usize;
+    // Any well-mixed hash will do. These multipliers are large odd constants.
     let mut hash = u64::from(group)
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
         .wrapping_add(index.wrapping_mul(0xc2b2_ae3d_27d4_eb4f));

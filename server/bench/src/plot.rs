@@ -1,4 +1,6 @@
 //! Renders a sweep of the append workload for the terminal, as a table and two charts.
+//!
+//! A sweep runs the workload for many combinations ("cells") of groups and writer threads.
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};

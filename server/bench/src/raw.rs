@@ -30,17 +30,19 @@ const SCAN_BYTES: usize = 1 << 20;
 #[derive(Default)]
 struct Pending {
     buffer: Vec<u8>,
-    /// The number of buffers that the flusher has taken. The current buffer becomes epoch `epoch + 1`.
+    /// The number of buffers that the flusher has taken. Each buffer is one batch, and the current one gets the number `epoch +
+    /// 1`.
     epoch: u64,
 }
 
+/// The state that the writers share with the flusher.
 struct Shared {
     file: File,
     file_bytes: u64,
     pending: Mutex<Pending>,
-    /// The highest durable epoch.
+    /// The number of the last durable batch.
     durable: AtomicU64,
-    /// The futex words for even and odd epochs. With two words, a completed epoch does not wake the writers of the next one.
+    /// The futex words for even and odd batches. With two words, a completed batch does not wake the writers of the next one.
     done: [AtomicU32; 2],
     /// The futex word on which the flusher sleeps. It is 1 when the buffer may have records.
     work: AtomicU32,
@@ -48,6 +50,7 @@ struct Shared {
     failed: Mutex<Option<BenchError>>,
     /// Tells the flusher to exit.
     end: Stop,
+    /// The stop flag of the whole benchmark.
     stop: Stop,
 }
 
@@ -163,6 +166,7 @@ impl Shared {
         &self.done[usize::from(!epoch.is_multiple_of(2))]
     }
 
+    /// Waits until the batch with this number is durable.
     fn wait(&self, epoch: u64) -> Result<(), BenchError> {
         loop {
             let seen = self.done(epoch).load(Ordering::SeqCst);
@@ -231,6 +235,7 @@ pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     let start = out.len();
     out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
     let group = u64::from(append.group);
+    // The two ones stand for the term and the vote of a hard state.
     for number in [group, append.first, 1, 1, append.commit(), append.count] {
         out.extend_from_slice(&number.to_le_bytes());
     }
@@ -281,6 +286,7 @@ pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
     loop {
         let mut header = [0; RECORD_HEADER_BYTES];
         match file.read_exact(&mut header) {
+            // Another record follows.
             Ok(()) => {}
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(entries),
             Err(error) => return Err(BenchError::file("reading", path)(error)),
@@ -297,6 +303,7 @@ pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
                 of: entries,
             });
         }
+        // The entry count is the sixth 8-byte number of the record.
         let count: [u8; 8] = body[40..48].try_into().expect("eight bytes");
         entries += u64::from_le_bytes(count);
     }

@@ -22,9 +22,12 @@ pub struct AppendReport {
     pub variant: &'static str,
     pub groups: u32,
     pub writers: u32,
+    /// Whether the writers left the disk writes to the log's thread, as in a node (`--shards`).
     pub asynchronous: bool,
+    /// The number of entries in one append.
     pub batch: u64,
     pub payload: u32,
+    /// The number of groups to which a thread appends before it waits.
     pub depth: u32,
     pub io_threads: u32,
     pub seconds: Figure,
@@ -161,6 +164,7 @@ pub struct LoadFields {
     pub entries: u64,
     pub payload: u32,
     pub batch: u64,
+    /// Whether the files were evicted from the page cache before the measurement.
     pub cold: bool,
     pub load_s: Figure,
 }
@@ -246,7 +250,9 @@ pub struct CompactReport {
     #[serde(flatten)]
     pub load: LoadFields,
     pub compact_s: Figure,
+    /// The seconds until the compaction was durable.
     pub truncate_s: Figure,
+    /// The further seconds until the disk space was free.
     pub reclaim_s: Figure,
     pub disk_bytes_before: u64,
     pub disk_bytes_after: u64,

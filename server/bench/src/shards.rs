@@ -31,12 +31,14 @@ impl LogObserver for Inboxes {
         drop(self.0.lock()[&shard].send(Ok(ticket)));
     }
 
+    // The log has failed, and accepts no more writes.
     fn on_fenced(&self, error: &LogError) {
         for inbox in self.0.lock().values() {
             drop(inbox.send(Err(error.clone())));
         }
     }
 
+    // The benchmark needs neither of these two notifications.
     fn on_reclaimed(&self, _: GroupId, _: Index) {}
 
     fn on_unreadable(&self, _: GroupId, _: Index) {}
@@ -84,6 +86,7 @@ impl Store for Shards<'_> {
 struct Shard<'a> {
     store: &'a LogStore,
     number: u32,
+    /// The sequence number of the last submitted batch.
     ticket: u64,
     inbox: Receiver<Outcome>,
 }

@@ -45,6 +45,6 @@ pub(super) trait Store: Sync {
 
 /// One thread's handle to a [`Store`].
 pub(super) trait Writer {
-    /// Writes all appends of the round, and returns when they are durable.
+    /// Writes a round of appends, each to a different group, and returns when they are durable.
     fn append(&mut self, round: &[Append]) -> Result<(), BenchError>;
 }

@@ -26,7 +26,7 @@ const LOG: &str = "log";
 const RAW: &str = "raw.log";
 /// Upper bound for the bytes that an entry occupies in addition to its payload. It is reached if each entry is appended alone.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// The compaction keeps one in this many entries of each group.
+/// The compaction keeps each group's newest entries: their total number divided by this value.
 const KEPT_SHARE: u64 = 10;
 /// Space reclamation counts as finished once the file sizes have not changed for this long.
 const SETTLED: Duration = Duration::from_secs(1);
@@ -135,6 +135,7 @@ pub(super) fn run_child(
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
+            // The child is still running.
             Ok(None) => {}
             Err(error) => return Err(waiting(error)),
         }

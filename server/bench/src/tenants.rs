@@ -33,6 +33,7 @@ mod report;
 mod tenant;
 mod watch;
 
+/// The command's name in error messages.
 const WHAT: &str = "bench tenants";
 /// Upper bound for the tenants that are set up concurrently.
 const AT_ONCE: usize = 8;
@@ -53,6 +54,7 @@ pub fn run(
 pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
         args.check(&options)?;
+        // This read fails early if a process id is wrong.
         Usage::of(&args.pids)?;
         let args = Arc::new(args);
         let existing = match args.isolation {
@@ -75,6 +77,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
     })
 }
 
+/// Runs the measurement or the search for the capacity, and prints its report.
 async fn publish(
     args: &Arc<TenantsArgs>,
     groups: &[u32],

@@ -15,12 +15,14 @@ pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 pub(super) struct Usage {
     cpu_ticks: u64,
     written_bytes: u64,
+    /// The proportional set size, which divides shared memory among the processes that map it.
     pss_kib: u64,
 }
 
 /// The servers' resource usage during the measurement.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct Servers {
+    /// The CPU time divided by the elapsed time.
     pub cores: Figure,
     pub written_mib_per_s: Figure,
     pub pss_mib: u64,
@@ -41,6 +43,7 @@ impl Usage {
                 .next()
                 .unwrap_or_default()
                 .split_whitespace();
+            // The user and system times are the 12th and 13th fields after the name.
             let times = fields
                 .skip(11)
                 .take(2)

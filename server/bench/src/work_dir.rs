@@ -34,6 +34,7 @@ impl WorkDir {
     /// Creates a new directory in `dir`. Fails unless `dir` exists and has `needed_bytes` of free space.
     pub(super) fn create(dir: &Path, needed_bytes: u64, keep: bool) -> Result<Self, BenchError> {
         match std::fs::metadata(dir) {
+            // This is the only acceptable case.
             Ok(found) if found.is_dir() => {}
             Ok(_) => return Err(BenchError::NotADirectory { dir: dir.into() }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {

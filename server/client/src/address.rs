@@ -67,6 +67,7 @@ fn without_scheme(text: &str) -> Result<&str, String> {
 fn checked_host(host: &str) -> Result<String, String> {
     let inner = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
     let host = inner.unwrap_or(host);
+    // An IPv6 address may end with a zone id, as in `fe80::1%eth0`.
     let without_zone = host.split_once('%').map_or(host, |(address, _)| address);
     let is_name = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     if host.is_empty() {
@@ -78,6 +79,7 @@ fn checked_host(host: &str) -> Result<String, String> {
     }
 }
 
+/// Splits an optional `:ROLE` suffix from an address. The API calls a voter `Member`, and a learner `Observer`.
 fn split_role(text: &str) -> Result<(&str, Role), String> {
     let (address, last) = text.rsplit_once(':').ok_or("the port is missing")?;
     Ok(match &*last.to_ascii_lowercase() {

@@ -1,4 +1,8 @@
 //! A connection to a node's API.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. An enrolled node is one that the
+//! directory has recorded, and it can forward calls to the other nodes. A parameter `what` names the operation for error
+//! messages.
 
 use std::future::Future;
 use std::time::Duration;
@@ -218,6 +222,7 @@ impl Client {
                     break;
                 }
                 // A node that is not enrolled does not forward the call, and responds with its own status.
+                // Try the next endpoint.
                 Ok(_) | Err(_) => {}
             }
         }

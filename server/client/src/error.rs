@@ -37,7 +37,7 @@ pub enum Error {
         endpoint: String,
         timeout: Duration,
     },
-    /// The procedure has failed after a part of it has taken effect.
+    /// The procedure has failed after a part of it has taken effect. `left` describes the state that remains.
     #[error("{what}: {left}")]
     Incomplete { what: &'static str, left: String },
     /// The procedure was refused, and has changed nothing.
@@ -59,7 +59,8 @@ impl Error {
         }
     }
 
-    /// Whether a node has refused a call of the Directory service because it is not enrolled, or too old to be.
+    /// Whether a node has refused a call of the Directory service because it is not enrolled in a cluster's directory, or runs a
+    /// release without that service.
     pub fn is_without_directory(&self) -> bool {
         matches!(self, Self::Status { status, .. }
             if status.code() == Code::Unimplemented || status.metadata().contains_key(NOT_ENROLLED))
@@ -83,7 +84,7 @@ impl Error {
     }
 }
 
-/// A failure that does not end its procedure, or that precedes the error which does.
+/// A failure that is reported in addition to a procedure's result.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the message names the fields")]
@@ -91,7 +92,7 @@ pub enum Warning {
     /// One step or one node has failed.
     #[error(transparent)]
     Failed(Error),
-    /// An endpoint has failed, and so have all later ones.
+    /// An endpoint was skipped after a failure. This is reported only if no other endpoint has succeeded.
     #[error(transparent)]
     Skipped(Error),
     #[error("node {node} does not answer: a group that it alone has may be called {name} too")]
@@ -104,12 +105,14 @@ pub enum Warning {
     PortNotServed { cause: String },
     #[error("warning: node {node} is silent: its replicas are not shown")]
     NodeSilent { node: u32 },
+    /// The status request to a node has failed.
     #[error("warning: {0}; its replicas are not shown")]
     NodeUnasked(Error),
     #[error(
         "node {node} is not enrolled, and is adopted first: its disk cannot go back to release 0.1.1 or earlier then"
     )]
     Adopting { node: u32 },
+    /// A message about the progress or the result of an import.
     #[doc(hidden)]
     #[error("{0}")]
     Import(String),

@@ -10,10 +10,10 @@ use tonic::{Request, Status, Streaming};
 
 use crate::{Client, Error, Failover, GroupRef, Options, Warning};
 
-/// The metadata key by which a response says that the replica has the alarm CORRUPT.
+/// The metadata key that a response carries if the replica has etcd's alarm CORRUPT.
 pub const CORRUPT: &str = "multiraft-corrupt";
-/// The metadata key for a state that no quorum has confirmed. In a request, the caller accepts such a state. In a response, the
-/// export has such a state.
+/// The metadata key for a state that no quorum has confirmed. A request carries it to accept such a state, and a response carries
+/// it if the export has one.
 pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
 /// A snapshot ends with its SHA-256.
 const HASH_BYTES: usize = 32;
@@ -28,7 +28,8 @@ pub enum ExportError {
 
 /// Writes a durable file from the first endpoint that delivers a whole snapshot.
 ///
-/// `create` returns a new file and its guard for each attempt. The guard of a failed attempt is dropped.
+/// `create` returns a new file for each attempt, and a guard value for its cleanup. The guard of a failed attempt is dropped, and
+/// that of the successful attempt is returned.
 pub async fn export<G>(
     group: &GroupRef,
     options: &Options,
@@ -83,6 +84,7 @@ async fn open(
     Ok(parts)
 }
 
+/// Writes the snapshot stream to the file, and syncs it. Fails if the stream ends before the final checksum.
 async fn copy(
     client: &Client,
     mut parts: Streaming<SnapshotResponse>,

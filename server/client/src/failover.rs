@@ -51,7 +51,7 @@ impl Failover {
 
     /// Connects to the next node that has a replica of the group or a route to one, and returns the group's id with it.
     ///
-    /// The returned client has the timeout of [`Client::for_work`].
+    /// The returned client has the timeout for long-running calls ([`Client::for_work`]).
     pub async fn connect_to_replica(&mut self, group: &GroupRef) -> Result<(Client, u32), Error> {
         loop {
             let client = self.connect().await?;

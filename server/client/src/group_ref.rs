@@ -23,7 +23,7 @@ impl GroupRef {
         matches!(self, Self::Name(name) if name.is_empty())
     }
 
-    /// Whether this is the group of a replica.
+    /// Whether this reference names the group of `replica`.
     pub(crate) fn is(&self, replica: &GroupStatus) -> bool {
         match self {
             Self::Id(group) => replica.group_id == group.0,

@@ -2,7 +2,7 @@
 //!
 //! [`Client`] is a connection to one node, and [`Failover`] tries several. [`groups`] has the procedures that take more than one
 //! call. They return their results, and pass each non-fatal failure to [`Options::on_warning`]. [`cluster`] has the calls and
-//! procedures for a cluster with a directory.
+//! procedures for a cluster with a directory, which is the Raft group that stores the records of all nodes and groups.
 //!
 //! Error messages name the flags of the `multiraft` program, which correspond to the fields of [`Options`].
 

@@ -1,12 +1,12 @@
 //! Recognises the gRPC statuses that only their message identifies.
 //!
-//! Each of them shares its code with unrelated errors, and has no metadata. Tonic and released nodes send nothing else, so a
-//! typed marker cannot be added. [`crate::etcd_error`] decodes the errors of etcd's API for the same reason. No other code of
+//! Each of them shares its code with unrelated errors, and has no metadata. They come from tonic or from earlier releases, so no
+//! metadata can be added to them. [`crate::etcd_error`] decodes the errors of etcd's API for the same reason. No other code of
 //! this crate decides by the text of a status.
 
 use tonic::{Code, Status, TimeoutExpired};
 
-/// Whether tonic's timer has ended the call, here or at the node. That timer runs in parallel to the one of
+/// Whether tonic's timer has ended the call, here or at the node. That timer runs in addition to the timeout in
 /// [`Client::answer`](crate::Client::answer).
 ///
 /// A connection that closes cancels its calls with the same code, for example when the node refuses the client's certificate.

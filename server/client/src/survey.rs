@@ -6,7 +6,7 @@ use crate::{Client, Error, Options, Warning};
 
 /// The responses of the nodes at all endpoints.
 pub struct Survey {
-    /// The clients of the nodes that have responded, with the timeout of [`Client::for_work`].
+    /// The clients of the nodes that have responded, with the timeout for long-running calls ([`Client::for_work`]).
     pub clients: Vec<Client>,
     /// The status of each of those nodes, in the same order.
     pub statuses: Vec<StatusResponse>,

@@ -11,10 +11,10 @@ use tokio_rustls::rustls::Error as TlsError;
 use tonic::codegen::StdError;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
-/// The limits of the TLS library, for error messages.
+/// The key types and signatures that the TLS library supports, as a text for error messages.
 pub const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits (4096 for an own key), Ed25519, and ECDSA with P-256, P-384 or P-521; signatures need SHA-2, and for P-256 and P-384 SHA-256 or SHA-384";
 
-/// The certificate versions of the TLS library, for error messages.
+/// The X.509 version that the client's own certificate must have, as a text for error messages.
 pub const OWN_VERSION: &str =
     "the certificate must be of X.509 version 3; only a node accepts version 1, from its clients";
 

@@ -1,4 +1,7 @@
 //! Checks whether the directory can adopt running nodes, which means enrolling them together with their existing groups.
+//!
+//! The directory is the Raft group that stores a record for each node and group, and the catalog is a copy of those records. A
+//! `Sighting` is one replica's description of its group. An incarnation is the random id of a node's data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +44,7 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
         report
             .obstacles
             .extend(obstacle(catalog, id, replicas, &incarnations));
+        // `configuration` is the log index of the replica's membership, so the highest one is the newest.
         let newest = replicas
             .values()
             .max_by_key(|replica| replica.configuration);

@@ -1,4 +1,8 @@
 //! The catalog: an indexed, in-memory copy of all of the directory's records at one revision.
+//!
+//! The directory is the Raft group that stores a record for the cluster, for each node and for each group. A group is live until
+//! it is deleted. A tenant is the identity in a group's client certificates, and passes to a successor when an import replaces
+//! the group. A fence is an entry in a group's own log, after which the group refuses its former name or all clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -29,6 +33,7 @@ pub struct Catalog {
     cluster: Option<ClusterRecord>,
     nodes: BTreeMap<u32, NodeRecord>,
     groups: BTreeMap<u32, GroupRecord>,
+    /// The revision and id of each group record, for finding recent changes.
     by_revision: BTreeSet<(u64, u32)>,
     /// The live groups by name. Only adopted groups can share a name or a port.
     by_name: BTreeMap<String, Vec<u32>>,
@@ -39,6 +44,7 @@ pub struct Catalog {
     pending: BTreeSet<u32>,
     /// How many groups each node is a member of.
     replicas: BTreeMap<u32, u32>,
+    /// The number of live groups, without the directory's own group.
     live_groups: u32,
 }
 
@@ -186,7 +192,7 @@ impl Catalog {
         self.nodes.get(&id)
     }
 
-    /// Whether a node is enrolled and retired.
+    /// Whether a node is enrolled, and its desired state (`Wish`) is retired.
     #[doc(hidden)]
     pub fn is_retired(&self, node: u32) -> bool {
         self.node(node).map(NodeRecord::wish) == Some(Wish::Retired)
@@ -222,7 +228,7 @@ impl Catalog {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the live group of `tenant`, which was created by `directory`. That can be this directory or another one.
+    /// Returns the live group of `tenant`. `directory` is the id of the directory that created the tenant, which can be this one.
     #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;

@@ -1,4 +1,7 @@
 //! A change of the directory's records, and how it is split into transactions.
+//!
+//! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Each transaction
+//! raises the revision of the records by one.
 
 use std::mem::take;
 
@@ -36,9 +39,11 @@ impl Change {
         self.batches_of(present, BATCH_RECORDS)
     }
 
+    /// Like [`Self::batches`], with at most `records` node and group records in each transaction.
     pub(crate) fn batches_of(&mut self, present: &ClusterRecord, records: usize) -> Vec<Records> {
         let mut cluster = self.cluster.unwrap_or(*present);
         let mut batches = split(take(&mut self.nodes), take(&mut self.groups), records);
+        // A change of only the cluster's settings still needs one transaction.
         batches.extend((batches.is_empty() && cluster != *present).then(Records::default));
         for (since, batch) in (present.revision..).zip(&mut batches) {
             cluster.revision = since + 1;

@@ -4,6 +4,8 @@
 //!
 //! A method that returns a [`Change`] does not apply it. The caller writes its batches to the directory's log, and passes each to
 //! [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
+//!
+//! The planner decides which replicas move to which nodes. A `Sighting` is a group's state as its leader reports it.
 
 mod authorities;
 mod countdowns;
@@ -61,10 +63,10 @@ pub struct Directory {
     bytes: BTreeMap<u32, u64>,
     /// The newest report of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
-    /// The replicas that nodes report as missing, by group and node, with the revision of the record that lists them. `None`
-    /// means that the report was accepted, and that the voter's removal waits for a move to be undone.
+    /// The replicas that nodes report as missing, by group and node, with the revision of the record that lists them. The
+    /// revision is `None` for an accepted report whose voter cannot be removed until another move is undone.
     absences: BTreeMap<(u32, u32), Option<u64>>,
-    /// The voters that are reported as unfit, by group and node.
+    /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), unfit::Unfit>,
     /// The groups for which a second, divergent history has been reported.
     rivals: BTreeMap<u32, Rival>,
@@ -76,7 +78,9 @@ pub struct Directory {
     requested: BTreeSet<u32>,
     /// How long a deleted group is kept before it is purged.
     kept_millis: u64,
+    /// The countdown until each deleted group's data is purged.
     purges: Countdowns,
+    /// The countdown until each node's maintenance ends.
     maintenances: Countdowns,
 }
 
@@ -180,6 +184,8 @@ impl Directory {
         self.now = now;
         self.update_planner_nodes();
         self.update_planner_unfit();
+        // Swapping a group for its imported replacement needs a transaction of its own, so the other work waits for the next
+        // tick.
         if let Some(change) = self.due_replacement() {
             return change;
         }

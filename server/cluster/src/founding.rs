@@ -6,6 +6,9 @@
 //!
 //! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore
 //! depend on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
+//!
+//! The directory is the Raft group that stores the records of all nodes and groups. Its generation rises with each recovery. A
+//! node's `Wish` is its desired state.
 
 use std::num::NonZeroU64;
 
@@ -29,6 +32,7 @@ const SKIPPED_IDS: u32 = 10_000_000;
 /// The number is prime, so the successive node ids of one machine (a seat) fall into different lanes.
 const LANES: u32 = 97;
 
+/// Returns the record of the directory's own group, with the founder as its only voter.
 fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
     GroupRecord {
         group_id: directory_group(cluster.generation),
@@ -74,10 +78,13 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let cluster = records.cluster.get_or_insert_default();
     let former = directory_group(cluster.generation);
     let lane = founder % LANES;
+    // Advance to the next generation that equals `lane` modulo `LANES`.
     cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
     let last_revision = cluster.revision;
     cluster.revision += 1;
+    // The tenure is the random tag of the leader that wrote the revision. The new generation has had no leader yet.
     cluster.tenure = 0;
+    // Skip at least one whole block of ids, and start at this lane's share of the next block.
     let block = cluster.next_group_id.div_ceil(SKIPPED_IDS) + 1;
     cluster.next_group_id = block
         .saturating_mul(SKIPPED_IDS)
@@ -88,7 +95,8 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // A lost outcast may have rejoined its group in a change that no survivor has. It must not delete that new replica.
+            // An outcast is a member that a group's quorum recovery has left out, and that must delete its replica. A lost node
+            // may have rejoined that group in a change that no survivor has, so it is no longer listed as an outcast.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }

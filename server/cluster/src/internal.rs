@@ -18,10 +18,10 @@ use multiraft_proto::cluster::group_record::State;
 pub use crate::directory::replacement::is_import;
 use crate::is_directory;
 
-/// The `records_version` of this program.
+/// The version of the record format that this program supports. Each node reports it as `records_version`.
 pub const RECORDS_VERSION: u32 = 1;
 
-/// The lowest id that a directory can have.
+/// The lowest group id of a directory, which is the Raft group that stores the records of all nodes and groups.
 pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);
 
 /// Returns the directory id and tenant id in a group's certificates. `directory` is the id of the directory that has the record.

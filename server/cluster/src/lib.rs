@@ -10,6 +10,9 @@
 //! ```
 //! A [`Catalog`] is always the directory as it was at some revision, so any node can bring any other one up to date. Requests
 //! of tenants read the local catalog only.
+//!
+//! The planner decides which replicas move to which nodes. [`founding`] builds the first records of a directory, and [`adoption`]
+//! checks running nodes before they are enrolled.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,7 @@
 //! The ranges of group ids, and helpers that read a single record.
+//!
+//! The records are stored in the directory, which is the cluster's metadata group. A `Sighting` is one replica's description of
+//! its group.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::group_record::State;
@@ -25,12 +28,12 @@ pub fn is_directory(group: u32) -> bool {
     group >= FIRST_DIRECTORY_ID
 }
 
-/// Whether a group has its name and its port, and takes requests.
+/// Whether a group has not been deleted. A live group owns its name and its port, and takes requests.
 pub fn is_live(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Creating | State::Active)
 }
 
-/// Whether a group is sealed, which means that it must refuse all clients.
+/// Whether a group must refuse all clients, because it is deleted or an import (its successor) is replacing it.
 pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
     !is_live(group) || group.successor != 0
 }

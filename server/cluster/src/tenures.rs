@@ -10,6 +10,8 @@
 //! rollback.
 //!
 //! Earlier releases drop these fields. An unknown tenure is 0, and contradicts nothing.
+//!
+//! A generation is the history of the directory between two recoveries from a lost quorum. Each generation has its own group id.
 
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records, Tenure};
 
@@ -18,6 +20,7 @@ use crate::{Catalog, directory_group};
 /// The maximum number of tenures in a record. A term without a change adds none.
 const MAX_TENURES: usize = 256;
 
+/// Returns the tenure that wrote a revision, from the directory's own record. Returns 0 if it is unknown.
 fn tenure_at(directory: Option<&GroupRecord>, revision: u64) -> u64 {
     let mut tenures = directory.into_iter().flat_map(|group| &group.tenures);
     let tenure = tenures.rfind(|tenure| tenure.first_revision <= revision);

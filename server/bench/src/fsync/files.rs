@@ -13,6 +13,7 @@ use crate::store::{Append, Store, Writer};
 use crate::sync_counter::SyncCounter;
 use crate::{BenchError, raw};
 
+/// A store with one file for each group.
 pub(super) struct Files {
     by_group: Vec<File>,
     payload_bytes: u32,

@@ -10,6 +10,7 @@ use crate::measure::{Counters, MIB, count_f64, cpu_s};
 use crate::usage::TICKS_PER_SECOND;
 use crate::{BenchError, Stop};
 
+/// How long the disk is observed before the run.
 const DISK_SAMPLE: Duration = Duration::from_millis(500);
 /// An idle machine stays below these three limits. The CPU share includes the kernel threads that work for the benchmark.
 const IDLE_CPU_SHARE: f64 = 0.25;

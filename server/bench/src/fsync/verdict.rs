@@ -1,4 +1,4 @@
-//! Writes the closing sentence of `bench fsync`, which says from how many groups on the shared log is faster.
+//! Writes the closing sentence of `bench fsync`, which names the number of groups at which the shared log becomes faster.
 
 use super::Row;
 use crate::groups::readable;
@@ -22,7 +22,7 @@ pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
     )
 }
 
-/// Returns the smallest number of groups from which on every measurement shows a gain, and the gain at that number.
+/// Returns the smallest number of groups that shows a gain, provided that all larger numbers do too. Also returns that gain.
 ///
 /// A single group never counts, because it shares its syncs with no other group.
 fn break_even(gains: &[(u32, f64)]) -> Option<(u32, f64)> {

@@ -1,4 +1,6 @@
 //! Runs the three nodes of a benchmark in this process, and tracks the leader of each group.
+//!
+//! A node's position is its index from 0 to 2, which is its id minus one.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -63,12 +65,14 @@ pub(super) struct Leaders {
 impl Leaders {
     const NODE_BITS: u32 = 8;
 
+    /// Returns the position of the group's latest known leader.
     fn get(&self, group: u32) -> Option<usize> {
         let known = self.known[group as usize].load(Ordering::Relaxed);
         let node = usize::try_from(known & ((1 << Self::NODE_BITS) - 1)).ok()?;
         node.checked_sub(1)
     }
 
+    /// Returns the number of groups that have had a leader.
     fn count(&self) -> usize {
         let known = self.known.iter();
         known
@@ -107,6 +111,7 @@ pub(super) struct Setup {
 type BenchNode = Node<InMemory<EntryCounter>>;
 pub(super) type BenchHost = Host<InMemory<EntryCounter>>;
 
+/// The three nodes of a benchmark.
 pub(super) struct Cluster {
     /// The nodes by position. A node that was killed is `None`.
     nodes: RwLock<Vec<Option<Arc<BenchNode>>>>,
@@ -241,6 +246,7 @@ impl Cluster {
             return;
         };
         let stopped = spawn_blocking(move || {
+            // The error type has no values, so this call cannot fail.
             if let Err(never) = node.host().shut_down() {
                 match never {}
             }

@@ -54,11 +54,13 @@ struct Part {
 pub(super) struct Measurement {
     pub latency: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
+    /// The commit times of each group.
     pub tracks: Arc<Tracks>,
     /// The number of completed operations, including the warm-up.
     pub done: u64,
 }
 
+/// The state that all clients share.
 struct Shared {
     kind: Kind,
     phase: AtomicU8,
@@ -67,10 +69,12 @@ struct Shared {
     payload: Bytes,
     parts: Vec<Mutex<Part>>,
     done: AtomicU64,
+    /// Whether a proposal has failed because a disk is full.
     is_full: AtomicBool,
     tracks: Arc<Tracks>,
 }
 
+/// The running clients.
 pub(super) struct Load {
     shared: Arc<Shared>,
     clients: JoinSet<()>,
@@ -189,6 +193,7 @@ struct Operation {
     group: u32,
     /// The start of the first attempt. The latency thus includes rejected attempts and the wait for a leader.
     begin: Instant,
+    /// The index of the node to which the request was sent.
     leader: usize,
     request: PendingRequest,
 }
@@ -196,6 +201,7 @@ struct Operation {
 /// One client task, which keeps up to `window` operations in flight.
 struct Client {
     shared: Arc<Shared>,
+    /// The index of the [`Part`] in which this client records its results.
     part: usize,
     groups: std::iter::Cycle<std::vec::IntoIter<u32>>,
     window: usize,

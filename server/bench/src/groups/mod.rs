@@ -50,14 +50,20 @@ pub(super) use self::sweep::{Cells, readable, sweep};
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     groups: u32,
+    /// The number of operations in flight across all groups.
     inflight: u32,
+    /// The maximum number of operations in flight for one client.
     chunk: u32,
+    /// The index of the node that `failover` kills.
     victim: Option<usize>,
     payload: u32,
     warmup: Duration,
     seconds: Duration,
+    /// The number of entries that `restart` writes first.
     entries: u64,
+    /// The number of threads that run groups on each node.
     shards: Option<u32>,
+    /// The function that issues the nodes' certificates, if they use TLS.
     tls: Option<Issuer>,
     /// A lock that is held while a node opens its data directory.
     opening: Arc<Mutex<()>>,
@@ -127,6 +133,7 @@ pub(super) async fn run(
     };
     if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
         // The nodes have stopped, so this blocking call delays no task.
+        // With one operation in flight, the report also gives the lower bound for the latency: a sync and a round trip.
         let floor = Floor::measure(work.path());
         let floor = floor.map_err(BenchError::io("measuring a sync and a round trip"))?;
         put(&mut fields, "floor_us", &floor);
@@ -228,6 +235,7 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
     let groups = f64::from(plan.groups);
     let each = count_f64(resident.saturating_sub(setup.resident_kib)) / groups;
     put(fields, "cpu_percent", &Figure(window.cpu_percent));
+    // One percent of a core is 10,000 µs per second.
     let cpu_each = window.cpu_percent * 1e4 / groups;
     put(fields, "cpu_us_per_group_s", &Figure(cpu_each));
     put(
@@ -305,6 +313,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     loop {
         let has_recovered = led.iter().all(|&group| load.tracks.first(group).is_some());
         leaderless.retain(|&group| cluster.leader(group).is_none());
+        // Each group that has found a leader since the last poll gets the current time.
         elections.resize(led.len() - leaderless.len(), died.elapsed());
         if has_recovered || died.elapsed() >= RECOVERY_TIMEOUT {
             break;

@@ -134,6 +134,7 @@ impl Cells {
             all
         };
         let (groups, inflight) = ("/config/groups", "/config/inflight");
+        // `over` is the JSON pointer to the x-value, and `by` the pointer to the value that selects a curve.
         let (axis, over, by, unit) = if of(inflight).len() > 1 {
             (Axis("operations in flight"), inflight, groups, "groups")
         } else {
@@ -159,6 +160,7 @@ impl Cells {
     }
 }
 
+/// Returns the number at the JSON pointer `at` divided by `unit`, or NaN if it is missing.
 fn number(run: &Value, at: &str, unit: f64) -> f64 {
     let found = run.pointer(at).and_then(Value::as_f64);
     found.map_or(f64::NAN, |number| number / unit)

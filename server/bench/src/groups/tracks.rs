@@ -42,6 +42,7 @@ impl Tracks {
         now
     }
 
+    /// Records a commit of the group at the node with the index `leader`.
     pub fn record(&self, group: u32, leader: usize, at: Instant) {
         let (track, at) = (&self.groups[group as usize], self.nanos(at));
         let last = track.last.swap(at, Ordering::Relaxed);

@@ -21,6 +21,7 @@ pub(super) struct Sample {
     own_ticks: [u64; 2],
     /// Times of all cores: user, nice, system, idle, I/O wait, interrupts, soft interrupts, steal.
     machine_ticks: [u64; 8],
+    /// The context switches of this process.
     switches: u64,
 }
 
@@ -28,8 +29,10 @@ pub(super) struct Sample {
 pub(super) struct Window {
     seconds: f64,
     spent: Counters,
+    /// The number of operations that completed in the window.
     ops: f64,
     pub cpu_percent: f64,
+    /// The CPU time for each operation, in microseconds.
     pub cpu_us_each: f64,
     pub loopback_per_s: f64,
     switches: f64,
@@ -44,6 +47,7 @@ impl Sample {
             at: Instant::now(),
             spent: Counters::now(dir, syncs),
             loopback: counters("/proc/self/net/dev", " lo:", 0),
+            // The user and system times are the 12th and 13th fields after the process's name.
             own_ticks: counters("/proc/self/stat", ")", 11),
             machine_ticks: counters("/proc/stat", "cpu ", 0),
             switches: switches(),
@@ -90,6 +94,7 @@ impl Window {
         put(fields, "machine", &machine);
     }
 
+    /// Adds the window's results to a run's JSON report.
     pub fn record(&self, fields: &mut Fields) {
         let written = count_f64(self.spent.write_bytes);
         put(fields, "window_s", &Figure(self.seconds));

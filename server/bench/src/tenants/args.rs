@@ -1,4 +1,6 @@
 //! The flags of `multiraft bench tenants`.
+//!
+//! A tenant is one simulated Kubernetes control plane.
 
 use std::path::PathBuf;
 
@@ -24,51 +26,52 @@ pub struct TenantsArgs {
     /// The number of tenants.
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=100_000))]
     pub(super) tenants: u32,
-    /// What keeps tenants apart.
+    /// The way in which tenants are isolated from each other.
     #[arg(long, value_enum, default_value_t = Isolation::Group)]
     pub(super) isolation: Isolation,
     /// The id of the first tenant's group. The other tenants have the next ids.
     ///
-    /// These groups must exist. The default is 1, if all groups from there exist. Otherwise the benchmark creates scratch
+    /// These groups must exist. The default is 1, if the groups 1 to --tenants all exist. Otherwise the benchmark creates scratch
     /// groups, and deletes them afterwards.
     #[arg(long, value_name = "GROUP", value_parser = value_parser!(u32).range(1..=1 << 31))]
     pub(super) first_group: Option<u32>,
-    /// The objects of each tenant.
+    /// The number of objects of each tenant.
     #[arg(long, default_value_t = 500, value_parser = value_parser!(u32).range(1..=1_000_000))]
     pub(super) keys: u32,
-    /// The kinds of object. Each kind has one watch.
+    /// The number of object kinds. Each kind has one watch.
     #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..=1000))]
     pub(super) kinds: u32,
-    /// The bytes of each object. They are random, so compression gains nothing.
+    /// The size of each object. Its bytes are random, so compression gains nothing.
     #[arg(long, value_name = "BYTES", default_value_t = 2048, value_parser = value_parser!(u32).range(8..=1 << 20))]
     pub(super) value_size: u32,
     /// Give each kind its own connection, as an API server does.
     #[arg(long)]
     pub(super) client_per_kind: bool,
-    /// The compare-and-put transactions of each tenant per second.
+    /// The number of compare-and-put transactions per tenant and second.
     #[arg(long, value_name = "RATE", default_value_t = 5.0, value_parser = parse_rate)]
     pub(super) writes: f64,
-    /// The linearizable gets of each tenant per second.
+    /// The number of linearizable gets per tenant and second.
     #[arg(long, value_name = "RATE", default_value_t = 5.0, value_parser = parse_rate)]
     pub(super) reads: f64,
-    /// The lists of all objects, for each tenant per second.
+    /// The number of requests that list all objects, per tenant and second.
     #[arg(long, value_name = "RATE", default_value_t = 0.0, value_parser = parse_rate)]
     pub(super) lists: f64,
     /// The seconds between two compactions of a tenant's history. 0 means none.
     ///
-    /// A compaction deletes the history of all keys in its group or etcd, up to the revision of the compaction before.
+    /// A compaction deletes the history of all keys in its group or etcd, up to the revision that was current at the previous
+    /// compaction.
     #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = value_parser!(u32))]
     pub(super) compact_every: u32,
     /// The seconds of load before the measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = value_parser!(u64).range(..=1 << 24))]
     pub(super) warmup: u64,
-    /// The measured seconds.
+    /// The duration of the measurement, in seconds.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..=1 << 24))]
     pub(super) seconds: u64,
     /// The process ids of servers on this machine, whose CPU time, writes and memory are reported.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub(super) pids: Vec<u32>,
-    /// Find the most tenants whose write p99 stays within this limit, without a failure.
+    /// Find the largest number of tenants whose p99 write latency stays within this limit, with no failed call.
     ///
     /// The search takes up to about ten runs. --tenants is its upper limit.
     #[arg(long, value_name = "MILLISECONDS", conflicts_with = "html", value_parser = value_parser!(u64).range(1..))]

@@ -10,8 +10,10 @@ use crate::internal::Error;
 /// The search ends when the remaining uncertainty is at most the capacity divided by this number.
 const PRECISION: u32 = 16;
 
+/// The result of the search.
 #[derive(Serialize)]
 pub(super) struct Search {
+    /// The largest number of tenants whose run stayed within the bound.
     capacity: u32,
     /// The smallest number of tenants whose run failed. `None` means that the capacity is at least `--tenants`.
     exceeded_at: Option<u32>,
@@ -20,8 +22,8 @@ pub(super) struct Search {
 
 /// Returns the number of tenants for the next run, or `None` when the search is complete.
 ///
-/// The number doubles up to `max`, and is bisected after the first failure. It starts low, because an overload in the first run
-/// would distort the later ones.
+/// The number starts at an eighth of `max`, doubles up to `max`, and is bisected after the first failure. It starts low, because
+/// an overload in the first run would distort the later ones.
 fn next(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> {
     match failed {
         None => (passed < max).then(|| (2 * passed).clamp(max.div_ceil(8), max)),

@@ -14,6 +14,7 @@ use crate::internal::Error;
 
 /// Upper bound for the groups that one request creates.
 const CREATED_AT_ONCE: usize = 500;
+/// Upper bound for the concurrent deletions.
 const DELETED_AT_ONCE: usize = 32;
 
 /// Returns the ids of the tenants' groups, from `--first-group` on, after checking that each serves a read.

@@ -21,6 +21,7 @@ const AXIS: &str = "N, where 1 call in N is slower";
 /// Collects the results of all tenants.
 #[derive(Default)]
 pub(super) struct Tally {
+    /// The end of the warm-up. Calls that were scheduled earlier are not recorded.
     from: OnceLock<Instant>,
     latencies: Mutex<BTreeMap<&'static str, Histogram<u64>>>,
     problems: Mutex<Problems>,
@@ -40,6 +41,7 @@ impl Tally {
         self.from.get_or_init(|| from);
     }
 
+    /// Records the latency of a call or watch event, from its scheduled time `due` until now.
     pub fn record(&self, what: &'static str, due: Instant) {
         if self.from.get().is_some_and(|from| due >= *from) {
             let nanos = u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -62,6 +64,7 @@ impl Tally {
         self.problems.lock().wrong_events += 1;
     }
 
+    /// Returns the report. `missing` is the number of watch events that never arrived.
     pub fn report(
         &self,
         tenants: u32,
@@ -87,6 +90,7 @@ impl Tally {
     }
 }
 
+/// The results for one kind of call.
 #[derive(Serialize)]
 struct Figures {
     count: u64,
@@ -113,6 +117,7 @@ impl Figures {
     }
 }
 
+/// The results of one run.
 #[derive(Serialize)]
 pub(super) struct Report {
     tenants: u32,

@@ -53,15 +53,19 @@ pub(super) struct Object {
     pub seen: AtomicI64,
 }
 
+/// One simulated control plane.
 pub(super) struct Tenant {
     pub args: Arc<TenantsArgs>,
+    /// The collector of all tenants' latencies and failures.
     pub tally: Arc<Tally>,
     pub objects: Vec<Object>,
     /// The connections: a single one, or one for each kind with `--client-per-kind`.
     pub clients: Vec<Mutex<Client>>,
     /// The origin of timestamps. Each value starts with the scheduled time of its write, in nanoseconds since this instant.
     pub epoch: Instant,
+    /// The tenant's index, from 0.
     number: u32,
+    /// The tenant's group, with `--isolation group`.
     group: Option<u32>,
     options: Options,
     next_endpoint: AtomicUsize,
@@ -143,6 +147,7 @@ impl Tenant {
 
     /// Returns the key and the range end that select all objects of a kind.
     pub fn range_of_kind(&self, kind: usize) -> (Bytes, Bytes) {
+        // `0` is the byte after `/`, so the range covers the whole prefix.
         let bound = |last: char| format!("{}kind{kind:03}{last}", self.prefix()).into();
         (bound('/'), bound('0'))
     }
@@ -166,6 +171,7 @@ impl Tenant {
         self.clients[kind % self.clients.len()].lock().clone()
     }
 
+    /// Returns a put of a random value, which starts with the write's scheduled time `due`.
     fn put(&self, object: usize, due: Instant) -> RequestOp {
         let mut value = vec![0; self.args.value_size as usize];
         rand::rng().fill_bytes(&mut value);
@@ -187,6 +193,7 @@ impl Tenant {
         }
     }
 
+    /// Writes each object once.
     async fn fill(&self) -> Result<(), Status> {
         let (client, step) = (
             self.client(0),
@@ -241,7 +248,8 @@ impl Tenant {
             Call::Compact => self.args.compact_every.into(),
         };
         let (mut due, mut calls) = (Instant::now(), JoinSet::new());
-        // Compactions are periodic, and the other calls are a Poisson process.
+        // Each pause is the mean pause times `share`. Compactions are periodic after a random first pause. The other calls are a
+        // Poisson process, whose pauses are exponentially distributed.
         let mut share: f64 = rand::random();
         loop {
             if call != Call::Compact {
@@ -258,6 +266,7 @@ impl Tenant {
         calls.join_all().await;
     }
 
+    /// Makes one call on a random object, and records its latency or its failure.
     async fn attempt(self: Arc<Self>, call: Call, due: Instant) {
         let object = rand::random_range(0..self.objects.len());
         let done = timeout(CALL_TIMEOUT, self.call(call, object, due)).await;

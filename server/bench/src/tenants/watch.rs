@@ -75,6 +75,7 @@ impl Watches {
         let requests = tokio_stream::iter(creates).chain(ReceiverStream::new(further));
         let client = self.tenant.clients[self.connection].lock().clone();
         let mut request = self.tenant.request(&client, requests);
+        // Require a leader, so that a partitioned member ends the stream.
         (request.metadata_mut()).insert("hasleader", MetadataValue::from_static("true"));
         Ok(WatchStream {
             responses: client.watch().watch(request).await?.into_inner(),
@@ -117,6 +118,7 @@ impl Watches {
                     response.cancel_reason
                 ));
             }
+            // An empty response is a progress notification.
             if response.events.is_empty() && !response.created {
                 *next = (response.header.unwrap_or_default().revision + 1).max(*next);
             }

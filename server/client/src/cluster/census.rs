@@ -1,4 +1,6 @@
 //! Collects the status of every node of a cluster, with or without a directory.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +22,7 @@ pub async fn all_statuses(
         let statuses = directory.statuses(&[]).await?;
         nodes.extend(statuses.into_iter().map(|node| (node.node_id, node)));
     } else {
+        // The node id of an endpoint is not known yet, and 0 stands for that.
         open.extend(options.endpoints.iter().map(|given| (0, given.clone())));
     }
     while !open.is_empty() {
@@ -32,6 +35,7 @@ pub async fn all_statuses(
             client.status(&[]).await
         };
         match ask.await {
+            // This node has already responded at another address.
             Ok(node) if nodes.contains_key(&node.node_id) => {}
             Ok(node) => {
                 for peer in &node.peers {
@@ -46,6 +50,7 @@ pub async fn all_statuses(
             Err(failure) => options.warn(Warning::Failed(failure)),
         }
     }
+    // An invitation is a placeholder member whose node may not run yet. Without an API address, it does not count as silent.
     let is_unstarted = |id| {
         let mut peers = nodes.values().flat_map(|node| &node.peers);
         Invitation::of(id).is_some()

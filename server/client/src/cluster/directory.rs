@@ -1,4 +1,6 @@
 //! A client for the Directory service. The directory is the Raft group that has the records of a cluster's nodes and groups.
+//!
+//! An enrolled node is one that the directory has recorded. A survey is the directory's report of the cluster's state.
 
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{
@@ -61,6 +63,7 @@ impl Directory {
         Some(directory)
     }
 
+    /// Connects through the first endpoint that responds. A node without a directory ends the search.
     async fn first(what: &'static str, options: &Options) -> Result<Self, Error> {
         let mut failover = Failover::new(options);
         loop {
@@ -156,6 +159,7 @@ impl Directory {
         self.work(request, DirectoryClient::update_cluster).await
     }
 
+    /// Calls a method of the Directory service, with the timeout for long-running calls.
     pub(super) async fn work<M, T>(
         &self,
         message: M,
@@ -181,6 +185,7 @@ async fn list(
         .await
 }
 
+/// Fetches the record of one group, and the id of its cluster.
 pub(super) async fn record(
     what: &'static str,
     client: &Client,

@@ -1,4 +1,8 @@
 //! Creates a cluster's directory, and enrols running nodes in it.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. It enrols a node by recording it.
+//! Adoption is the enrolment of a running node together with its existing groups. The founder is the node on which the directory
+//! starts.
 
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
 use multiraft_proto::node::MemberConfig;
@@ -136,6 +140,7 @@ pub async fn adopt_for_join(
 impl Directory {
     async fn adopt_missing(&self, members: &[MemberConfig]) -> Result<(), Error> {
         let known: Vec<u32> = self.nodes().map(|record| record.node_id).collect();
+        // An invitation is a placeholder member, which has no node to adopt yet.
         let is_missing = |member: &&MemberConfig| {
             !known.contains(&member.node_id) && Invitation::of(member.node_id).is_none()
         };

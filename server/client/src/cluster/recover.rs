@@ -1,4 +1,7 @@
 //! Recovers a directory that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. Its generation rises with each
+//! recovery. `survey` is the cluster's state at the time of the connection, in which a leader of 0 means none.
 
 use std::collections::BTreeSet;
 

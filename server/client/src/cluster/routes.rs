@@ -1,4 +1,6 @@
 //! Reaches any node of a cluster through the connection to one enrolled node, which forwards the calls.
+//!
+//! An enrolled node is one that the cluster's directory (its metadata group) has recorded. A node's `Wish` is its desired state.
 
 use std::collections::BTreeMap;
 

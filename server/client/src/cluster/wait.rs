@@ -1,5 +1,8 @@
 //! Polls the cluster's directory until its planner has finished moving replicas. The planner continues if the client stops
 //! waiting.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. A survey is its report of the
+//! cluster's state, in which a leader of 0 means none. A node's `Wish` is its desired state.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -16,8 +19,10 @@ use crate::text::{group_label, groups, nodes_phrase};
 use crate::{Error, GroupRef, Warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval at which an import checks the health of its node.
 const HEALTH_PERIOD: Duration = Duration::from_secs(2);
-/// How long all remaining work may be blocked. Some obstacles end by themselves, such as a node that has not reported yet.
+/// How long a wait continues without progress while the planner reports an obstacle. Some obstacles end by themselves, such as a
+/// node that has not reported yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an import waits for an unusable node. The import's own writes can stall a disk, and a failure discards the whole
 /// upload.
@@ -123,6 +128,7 @@ impl Directory {
         self.wait(poll, on_progress, OnFailure::KeepRequest).await
     }
 
+    /// Returns the number of voters that an imported group needs before it serves.
     pub(crate) fn import_quorum(&self, voters: u32) -> usize {
         let active = self.nodes().filter(|it| it.wish() == Wish::Active);
         import_quorum(voters, active.count())
@@ -196,6 +202,7 @@ impl Directory {
         }
     }
 
+    /// Returns the progress with the moves and blocked groups that `is_concerned` selects by group id and move.
     fn progress(&self, left: usize, is_concerned: impl Fn(u32, Option<Move>) -> bool) -> Progress {
         let (mut moves, mut blocked) = (self.survey.moves.clone(), self.survey.blocked.clone());
         moves.retain(|step| is_concerned(step.group_id, step.r#move));
@@ -207,6 +214,7 @@ impl Directory {
         }
     }
 
+    /// Calls `poll` on a fresh survey until it returns a result. Fails if the planner makes no progress for too long.
     async fn wait<T>(
         &mut self,
         poll: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
@@ -234,6 +242,7 @@ impl Directory {
                     }
                     self.check_progress(&progress, active_at.elapsed(), on_failure)?;
                 }
+                // The next iteration retries.
                 Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
@@ -259,6 +268,7 @@ impl Directory {
         Ok(())
     }
 
+    /// Fails if the wait has been without progress for too long. `idle` is the time since the last progress.
     fn check_progress(
         &self,
         progress: &Progress,

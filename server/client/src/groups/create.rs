@@ -1,4 +1,6 @@
 //! Creates a group by bootstrapping it on each of its nodes.
+//!
+//! A `Target` is a connection to one of those nodes, with its status. The API calls a voter `Member`, and a learner `Observer`.
 
 use std::collections::BTreeSet;
 
@@ -98,6 +100,7 @@ pub async fn bootstrap_each<E: From<Error>>(
     outcome
 }
 
+/// If one of the nodes belongs to a cluster's directory (its metadata group), enrols the other members in that directory too.
 async fn enrol(targets: &[Target], group: &GroupConfig, options: &Options) -> Result<(), Error> {
     let nodes: Vec<_> = targets.iter().map(|target| &target.client).collect();
     enrol_together("create", &nodes, &group.members, options).await
@@ -109,7 +112,7 @@ fn is_held(targets: &[Target], group_id: u32) -> bool {
         .any(|target| has_data(target.replica(group_id)))
 }
 
-/// Refuses to bootstrap a group with data again on a majority of empty voters.
+/// Fails if a majority of the voters would start empty. The group already has data, which such a majority would overwrite.
 fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
     if !bootstraps_empty_majority(targets, group) {
         return Ok(());
@@ -219,6 +222,7 @@ async fn choose(
         .as_ref()
         .map_or_else(|| peers.collect(), Directory::peers)
     {
+        // An automatic choice skips the nodes that the directory knows to be down.
         let is_chosen =
             wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
         if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {

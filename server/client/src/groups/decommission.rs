@@ -1,6 +1,8 @@
 //! Removes a node from all its groups.
 //!
 //! The operator may delete the node's data next, so the result says whether a group may have been missed.
+//!
+//! A `Survey` has a client and a status for each node that has responded, and lists the other nodes as `silent`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,6 +66,7 @@ pub async fn decommission(
 #[doc(hidden)]
 pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = asked.silent.iter().cloned().collect();
+    // The peers whose address was refused: it may not receive the credentials, or a different node responds there.
     let mut withheld = BTreeSet::new();
     while let Some(peer) = unasked(&asked.statuses)
         .find(|peer| !peer.api_address.is_empty() && tried.insert(peer.api_address.clone()))
@@ -78,6 +81,7 @@ pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
                 options.warn(Warning::Failed(failure));
             }
             Err(failure) if peer.node_id != leaving => options.warn(Warning::Failed(failure)),
+            // The leaving node may well be down.
             Err(_) => {}
         }
     }

@@ -5,6 +5,8 @@
 //! ```
 //! The last voter with data cannot be removed by another member, and must leave by itself. All calls therefore go to one such
 //! voter from the start. Through any other member, the deletion would end with one replica still running.
+//!
+//! The API calls a voter `Member`, and a learner `Observer`. A `Target` is a connection to a node, with that node's status.
 
 use std::collections::BTreeSet;
 
@@ -89,6 +91,7 @@ async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<
     for endpoint in endpoints {
         match target(endpoint, options).await {
             Ok(found) if is_voter_with_data(&found.status, group_id) => return Ok(found),
+            // This node has no vote or no data, so the search continues.
             Ok(_) => {}
             Err(failure) => options.warn(Warning::Failed(failure)),
         }
@@ -155,6 +158,7 @@ pub(super) async fn roll_back(
     }
 }
 
+/// Deletes a group that only the nodes in `started` have bootstrapped. The first of them leaves last.
 async fn delete_new(started: &[Target], group: &GroupConfig) -> Result<(), Error> {
     let Some(last) = started.first() else {
         return Ok(());

@@ -20,6 +20,7 @@ pub enum Invitation {
 impl Invitation {
     /// Returns a new random node id for this invitation.
     pub fn draw(self) -> u32 {
+        // The lowest bit is 1 for a voter, and 0 for a learner.
         rand::random_range(IDS) & !1 | u32::from(self == Self::Voter)
     }
 

@@ -1,4 +1,6 @@
 //! Adds a node to a group, and checks that a node may leave one.
+//!
+//! The API calls a voter `Member`, and a learner `Observer`.
 
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::node::member_config::Role;
@@ -48,6 +50,7 @@ impl NewMember {
                 "group {} on node {} has port {port} too: change one with `group set`",
                 other.group_id, node.node_id
             ),
+            // The command format is the version of the log entries that a node can apply.
             None if node.command_format < group.command_format => format!(
                 "node {} is too old for a group with a port: upgrade it",
                 node.node_id
@@ -100,6 +103,7 @@ pub async fn add(
             && (&other.host, other.port) == (&new.member.host, new.member.port)
     });
     let all = [members.as_slice(), std::slice::from_ref(&new.member)].concat();
+    // If one of the nodes belongs to a cluster's directory (its metadata group), the others must be enrolled in it too.
     enrol_together("add", &[member, &new.client], &all, options).await?;
     for MemberConfig { node_id, .. } in invited {
         member.remove_member("add", group_id, node_id).await?;

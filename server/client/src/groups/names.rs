@@ -27,8 +27,8 @@ pub(super) async fn find_named(
     find_group(|group| group.name == name, known, options, unchecked).await
 }
 
-/// Finds a group on the `known` nodes, on their peers, or on any node of their directory. `unchecked` builds the warning for a
-/// peer that does not respond.
+/// Finds a group on the `known` nodes, on their peers, or on any node of their directory (the cluster's metadata group).
+/// `unchecked` builds the warning for a peer that does not respond.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
     known: &[&StatusResponse],
@@ -54,6 +54,7 @@ pub(super) async fn find_group(
             client.status(&[]).await
         };
         let response = response.await;
+        // The peer is up, but the client may not send its credentials there. The operator must add that endpoint.
         if peer.connected && matches!(response, Err(Error::Refused { .. })) {
             return response.map(|_| None);
         }
@@ -93,6 +94,7 @@ pub(super) fn taken(name: &str, members: &[MemberConfig]) -> Error {
     }
 }
 
+/// Returns a random group id that none of these nodes uses.
 pub(super) fn draw<'a>(nodes: impl IntoIterator<Item = &'a StatusResponse>) -> u32 {
     let groups = nodes.into_iter().flat_map(|node| &node.groups);
     let taken: BTreeSet<u32> = groups.map(|group| group.group_id).collect();

@@ -70,6 +70,7 @@ pub async fn port_addresses(
     if port == 0 {
         return Ok(Vec::new());
     }
+    // If the cluster has a directory (a metadata group), the peers are reached through this node.
     let directory = Directory::at("set", client, options).await.ok();
     let own = wait_until_opened(client, group_id, port).await?;
     let mut members = vec![Ok(own.clone())];
@@ -88,6 +89,7 @@ pub async fn port_addresses(
     for member in members {
         match member.map(|mut status| status.groups.pop().unwrap_or_default()) {
             Ok(replica) if !replica.port_address.is_empty() => addresses.push(replica.port_address),
+            // The member is a witness, or has not tried to open the port yet.
             Ok(replica) if replica.port_failure.is_empty() => {}
             Ok(replica) => options.warn(Warning::PortNotServed {
                 cause: replica.port_failure,

@@ -1,4 +1,6 @@
 //! Recovers a group that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
+//!
+//! The survivors are the members that remain. The API calls a voter `Member`.
 
 use std::collections::BTreeSet;
 
@@ -96,6 +98,7 @@ fn id_of(group: &GroupRef, statuses: &[StatusResponse]) -> Result<u32, Error> {
     })
 }
 
+/// Returns the term and index of the last entry, which order logs by how up to date they are (Raft §5.4.1).
 fn end(replica: &GroupStatus) -> (u64, u64) {
     (replica.last_term, replica.last_index)
 }
@@ -107,9 +110,10 @@ fn has_data(replica: &GroupStatus) -> bool {
     )
 }
 
-/// Returns a survivor that has a different membership than the one at `best`, and could be elected without it.
+/// Returns a survivor that could be elected without the chosen one (at index `best`), because it has a different membership.
 ///
-/// A chosen survivor of release 0.4.0 or earlier asks for no votes, so both nodes would commit entries at the same indexes.
+/// In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so both nodes would commit entries at
+/// the same indexes.
 fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);

@@ -11,6 +11,7 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// Fetches the node's status, and switches the client to the timeout for long-running calls.
     pub async fn of(client: Client) -> Result<Self, Error> {
         let client = client.for_work();
         let status = client.status(&[]).await?;
@@ -22,11 +23,13 @@ impl Target {
     }
 }
 
+/// Returns the status of a node's replica of the group, if it has one.
 pub(super) fn replica(status: &StatusResponse, group_id: u32) -> Option<&GroupStatus> {
     let mut groups = status.groups.iter();
     groups.find(|group| group.group_id == group_id)
 }
 
+/// Connects to the node at `endpoint`, and fetches its status.
 pub(super) async fn target(endpoint: &str, options: &Options) -> Result<Target, Error> {
     Target::of(Client::connect_named(endpoint, options).await?).await
 }

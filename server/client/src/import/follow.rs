@@ -87,7 +87,9 @@ pub struct Follower {
     /// The group as the operator has named it, for messages.
     shown: GroupRef,
     client: Client,
+    /// The etcd that is replicated.
     source: Source,
+    /// The task that keeps the group's leases alive.
     leases: Leases,
     /// The leases that were granted with a guessed TTL, because they had already ended in the etcd.
     guessed: BTreeSet<i64>,
@@ -155,6 +157,7 @@ impl Follower {
     async fn end(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         let mut is_quiet = false;
+        // The time at which the group first caught up, or caught up again after the last warning.
         let mut reached: Option<Instant> = None;
         loop {
             let last = self.newest_in_source().await?;
@@ -295,6 +298,7 @@ impl Follower {
             self.guessed.remove(&lease);
             return Ok(());
         }
+        // The revision has too many changes for one transaction, so adjacent deletions are merged into ranges.
         let deleted = || events.iter().filter(|event| is_deletion(event)).map(key_of);
         let (first, last) = (deleted().min(), deleted().max());
         let end = [&last.unwrap_or_default()[..], b"\0"].concat();
@@ -377,6 +381,7 @@ impl Follower {
         }
     }
 
+    /// Returns the group's current revision, from the header of a minimal read.
     async fn revision(&mut self) -> Result<i64, Error> {
         let nothing = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
         Ok(nothing.header.map_or(0, |header| header.revision))

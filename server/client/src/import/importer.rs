@@ -22,6 +22,7 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The channel for the parts of a snapshot. It closes once the node has responded.
 pub type Parts = mpsc::Sender<ImportRequest>;
 
+/// Wraps a piece of the snapshot in a request.
 pub fn data_part(data: Vec<u8>) -> ImportRequest {
     ImportRequest {
         part: Some(Part::Data(data)),
@@ -32,10 +33,12 @@ pub fn data_part(data: Vec<u8>) -> ImportRequest {
 /// A node at which groups are imported.
 pub struct Importer {
     client: Client,
+    /// The node's id and Raft address. It is the only member of each imported group.
     member: MemberConfig,
 }
 
 impl Importer {
+    /// Prepares imports at the node of `client`.
     pub async fn at(client: Client) -> Result<Self, Error> {
         let client = client.for_work();
         let member = own_member(&client, None).await?;
@@ -62,8 +65,8 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // A revision bump is first sent in a request without a group. An older node refuses that request, whereas it would
-        // silently ignore the option.
+        // A revision bump (`--bump-revision`) raises the revision of the imported data. It is first sent in a request without a
+        // group. An older node refuses that request, whereas it would silently ignore the option.
         let bump = group
             .options
             .clone()
@@ -77,6 +80,7 @@ impl Importer {
                 .try_send(request)
                 .expect("the queue has room for two");
         }
+        // This second sender keeps the stream open if `send` fails.
         let unfinished = sender.clone();
         let mut admin = client.admin();
         let importing = admin.import(Request::new(ReceiverStream::new(receiver)));

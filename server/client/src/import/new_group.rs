@@ -15,7 +15,7 @@ type User = Option<(String, String)>;
 
 /// A group that is to be imported.
 pub struct NewGroup {
-    /// The first endpoint.
+    /// The connection to the first endpoint.
     pub client: Client,
     group: GroupRef,
     options: Options,
@@ -96,6 +96,7 @@ impl NewGroup {
                     Err(error) => self.options.warn(Warning::Failed(error)),
                 }
             }
+            // This future must not end, because that would cancel the replay in the `select!` below.
             if is_following {
                 std::future::pending::<()>().await;
             }
@@ -108,7 +109,8 @@ impl NewGroup {
                 () = joining => {}
             },
         }
-        // Wait for the directory's record, so that the next command finds the group through any node.
+        // Wait until the cluster's directory (its metadata group) has recorded the group, so that the next command finds the
+        // group through any node.
         if let Ok(Some(directory)) = Directory::find("import", &self.options).await {
             directory.wait_until_listed(&self.group).await;
         }

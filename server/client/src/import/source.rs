@@ -190,6 +190,7 @@ impl Link {
         Ok(self)
     }
 
+    /// Wraps a message in a request that carries the user's auth token.
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
@@ -202,6 +203,7 @@ impl Link {
         self.refusal(status.message())
     }
 
+    /// Returns the message of a response, or converts its status into an error.
     fn message<T>(&self, response: Result<Response<T>, Status>) -> Result<T, Error> {
         let response = response.map_err(|status| self.failure(&status))?;
         Ok(response.into_inner())
@@ -296,6 +298,7 @@ impl Link {
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.header_at(known.max(1)).await {
             Ok(_) => return Ok(None),
+            // The etcd has a newer compaction, whose revision the watch below finds.
             Err(status) if EtcdError::Compacted.matches(&status) => {}
             Err(status) => return Err(self.failure(&status)),
         }
@@ -303,6 +306,7 @@ impl Link {
         let asked = tokio::time::timeout(CALL_TIMEOUT, async {
             loop {
                 match stream.next().await {
+                    // This response only confirms the watch. The next one reports the compaction.
                     Ok(response) if response.created && !response.canceled => {}
                     Ok(response) => return Ok(Some(response.compact_revision)),
                     Err(status) => return Err(self.failure(&status)),

@@ -1,5 +1,8 @@
 //! Imports a group for a tenant of a cluster. The group is recorded in the directory, filled with data, grown to its voters, and
 //! finally given the tenant's name and credentials.
+//!
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. A tenant is the identity in a group's
+//! client certificates. A node's `Wish` is its desired state.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::cluster::group_record::State;
@@ -13,8 +16,8 @@ use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
 use crate::{Error, Warning};
 
-/// The minimum jump from the tenant's last known revision. It covers the writes during the import, and those that a replica
-/// lacks.
+/// The minimum distance between the tenant's last known revision and the import's first one. It allows for writes during the
+/// import, and for writes that the queried replicas have not applied yet.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The tenant that gets the imported group.
@@ -25,8 +28,10 @@ pub enum Target {
     Absent(GroupRecord),
 }
 
+/// An import that takes over a tenant.
 pub struct Takeover {
     pub target: Target,
+    /// Whether the import continues even if the old group cannot log its replacement or report its revision.
     pub is_forced: bool,
 }
 
@@ -63,11 +68,13 @@ impl Takeover {
             return Err(directory.refused(format!("the name {name} is taken by group {id}")));
         }
         let default = directory.survey.cluster.unwrap_or_default().default_voters;
+        // The planner chooses the members of a managed group, and the operator those of a pinned one.
         let is_managed = group.voters != 0 && !group.is_pinned;
         check_nodes(directory, if is_managed { group.voters } else { default })
     }
 
-    /// Returns the options for an import that starts `bump_revision` above the tenant's highest revision and above `known`.
+    /// Returns the options for the import. It starts `bump_revision` above the higher of the tenant's highest revision and
+    /// `known`.
     pub async fn options(
         &self,
         directory: &Directory,
@@ -133,6 +140,8 @@ impl Takeover {
         Ok(changed)
     }
 
+    /// Sends one of the import's two requests to the directory. The first names the `importer` node, and creates the import's
+    /// record. The second names the import and its first revision, and gives it the tenant. Unused arguments are 0.
     async fn step(
         &self,
         directory: &Directory,
@@ -162,6 +171,7 @@ impl Takeover {
         })
     }
 
+    /// Deletes the group of a failed import, and reports the outcome as a warning.
     async fn undo(&self, directory: &Directory, new: &GroupRecord) {
         let leftover = DeleteGroupRequest {
             group: new.group_id.to_string(),

@@ -1,4 +1,7 @@
 //! The public keys of a tenant's own certificate authorities (CAs), which are stored in its group's record.
+//!
+//! Each rotation of a tenant's credentials starts a new generation, which has its own CA. The group's policy names the newest
+//! generation, and the oldest one that is still valid.
 
 use multiraft_proto::cluster::{GroupRecord, TenantAuthority};
 use tonic::Status;

@@ -18,8 +18,10 @@ use super::groups::purged;
 
 /// The time of a leader's first save. Later intervals double. The early save lets countdowns advance even in short terms.
 const FIRST_SAVE: Duration = Duration::from_secs(30);
-/// The maximum intervals between two saves. Saves are rare, because every node fetches each changed record.
+/// The maximum interval between two saves of the purge countdowns. Saves are rare, because every node fetches each changed
+/// record.
 pub(super) const PURGE_SAVES: Duration = Duration::from_secs(3600);
+/// The maximum interval between two saves of the maintenance countdowns.
 pub(super) const MAINTENANCE_SAVES: Duration = Duration::from_secs(60);
 
 /// A countdown as a record stores it: the end date and the remaining time, both in milliseconds.
@@ -46,7 +48,7 @@ impl Countdowns {
         }
     }
 
-    /// Decides whether the leader's current round saves the countdowns.
+    /// Decides whether the leader's current round (periodic tick) saves the countdowns. `led` is the time since it became leader.
     pub fn on_round(&mut self, led: Duration) {
         self.is_saving = self.next_save <= led;
         if self.is_saving {
@@ -92,6 +94,7 @@ impl Directory {
         }
     }
 
+    /// Starts the purge countdown of a deleted group, and cancels that of a group in any other state.
     pub(super) fn track_deletion(&mut self, group: &GroupRecord) {
         let (id, led) = (group.group_id, self.now.led);
         if group.state() == State::Deleted {
@@ -102,6 +105,7 @@ impl Directory {
         }
     }
 
+    /// Starts the countdown of each node in maintenance, and cancels those of the other nodes.
     pub(super) fn track_maintenances(&mut self) {
         for node in self.catalog.nodes() {
             let (id, date) = (node.node_id, node.maintenance_end_millis);
@@ -115,8 +119,8 @@ impl Directory {
         }
     }
 
-    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. A group whose fence is still pending is
-    /// skipped.
+    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. A group is skipped until its own log
+    /// has the deletion, which means that it has no pending fence.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for &id in self.purges.ends.keys() {
             let Some(left) = self.purges.due(id, self.now.led) else {
@@ -131,7 +135,7 @@ impl Directory {
         }
     }
 
-    /// Ends a node's maintenance, or saves its remaining time.
+    /// Saves the remaining time of a node's maintenance. At its end, the node's desired state (`Wish`) becomes active again.
     pub(super) fn count_down_maintenance(&self, node: &mut NodeRecord) {
         if let Some(left) = self.maintenances.due(node.node_id, self.now.led) {
             node.maintenance_left_millis = left;

@@ -51,6 +51,7 @@ impl Directory {
     ) -> Result<Change, Status> {
         let differs = (&old.name, is_live(old), is_sealed(old))
             != (&new.name, is_live(&new), is_sealed(&new));
+        // No fence is used if none is needed, or if a node runs a release that cannot apply one.
         if !(differs || old.pending.is_some()) || !self.catalog.older_nodes().is_empty() {
             return Ok(Change::of_group(old, without_pending_fence(new)));
         }
@@ -89,6 +90,7 @@ impl Directory {
         )))
     }
 
+    /// Returns the warning for a forced change, if some members are down and may therefore keep serving.
     pub(super) fn unfenced_warning(&self, group: &GroupRecord) -> Option<String> {
         let down = self.down(members(group));
         (!down.is_empty()).then(|| {

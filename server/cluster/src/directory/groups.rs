@@ -1,4 +1,11 @@
 //! Creates, updates and deletes the records of groups.
+//!
+//! A deleted group keeps its data until it is purged. A managed group has its voters chosen by the planner, and a pinned group by
+//! the operator. A group's policy has its quota, rate limit, retention, port and credential generations.
+//!
+//! A fence is an entry in the group's own log, after which the group refuses its former name, or all clients if the fence seals
+//! the group. The record keeps the fence in `pending` until it is logged. While an imported group replaces another one, the
+//! import is the `successor`, and the old group its `predecessor`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -128,6 +135,7 @@ impl Directory {
         Ok(())
     }
 
+    /// Fails if a node or another group uses the port. A deleted group uses its port until it has logged its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
         let groups = self.catalog.ports().get(&port).into_iter().flatten();
         let unsealed = self.catalog.pending().filter(|other| {
@@ -221,6 +229,7 @@ impl Directory {
         })
     }
 
+    /// Lets the planner choose the voters of a new group, which become its initial members (`founders`).
     fn place(&mut self, group: &mut GroupRecord, min_zones: u32) -> Result<(), Status> {
         let placed = self.planner.place(group.group_id, group.voters as usize);
         group.nodes = placed.map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -241,6 +250,7 @@ impl Directory {
         nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
     }
 
+    /// Returns a warning if a replicated group spans fewer than three zones, so that one zone has a majority of its voters.
     fn zone_warning(&self, groups: &[GroupRecord]) -> Option<String> {
         let has_zones = self.serving_nodes().any(|node| !node.zone.is_empty());
         let is_exposed = |group: &&GroupRecord| group.voters > 1 && self.zones(&group.nodes) < 3;
@@ -269,6 +279,7 @@ impl Directory {
                 Setting::Rate => policy.rate = None,
                 Setting::Retention => policy.retention = None,
                 Setting::Port => policy.port = 0,
+                // The request names no setting here, so nothing is unset.
                 Setting::Unspecified => {}
             }
         }
@@ -297,6 +308,7 @@ impl Directory {
             _ if !group.is_pinned => group.voters,
             1 if self.active_nodes().count() < default as usize => 1,
             1 => default,
+            // A managed group has 1, 3 or 5 voters.
             ..=3 => 3,
             _ => 5,
         }
@@ -310,6 +322,8 @@ impl Directory {
         (group.voters, group.former_voters) = (voters, if voters < former { former } else { 0 });
     }
 
+    /// Applies the parts of a request that pin or unpin the group, change its number of voters, or choose their nodes (its
+    /// `destination`).
     fn update_placement(
         &self,
         group: &mut GroupRecord,
@@ -339,6 +353,7 @@ impl Directory {
             None => {}
         }
         if request.is_pinned == Some(false) {
+            // The group regains its former number of voters if there are enough nodes. `| 1` rounds that up to an odd number.
             let former = std::mem::take(&mut group.former_voters) | 1;
             if former as usize <= self.active_nodes().count() {
                 group.voters = group.voters.max(former);

@@ -9,6 +9,9 @@
 //! it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
 //!
 //! A rival with a later history wins if the recorded voters do not commit that fence within 30 s.
+//!
+//! A fence is a log entry that normally makes a group refuse a former name. Here, only its commit matters. A `Sighting` is a
+//! group's state as its leader reports it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -69,6 +72,8 @@ impl Directory {
         let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);
         is_about(old, seen)
             && !old.outcasts.iter().any(|node| has_member(seen, *node))
+            // Either all reported voters are recorded members, or the history is later and one of these holds: it includes a
+            // recorded member, it has had no recovery, or the challenge has timed out.
             && (known == seen.nodes.len()
                 || (is_later && (known > 0 || seen.epoch == 0 || has_won)))
     }

@@ -1,5 +1,8 @@
 //! Checks the invariants of the records. They hold after every batch, even if the remaining batches of a change are never
 //! written.
+//!
+//! A group is live until it is deleted. A tenant is the identity in a group's client certificates. When an import replaces a
+//! group, that import is the group's successor and takes over its tenant.
 
 use std::collections::BTreeSet;
 

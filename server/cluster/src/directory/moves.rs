@@ -1,4 +1,7 @@
 //! Connects the records with the planner: starts replica moves, tracks their progress, and undoes the stalled ones.
+//!
+//! The planner decides which replicas move to which nodes. It leaves pinned groups alone, whose members the operator manages. A
+//! group's `destination` is a set of nodes that the operator has requested for its voters. A node's `Wish` is its desired state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +21,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of nodes from which the directory has five voters.
 const LARGE_CLUSTER: usize = 7;
 
+/// Each reason for a move, as a record stores it and as the planner names it.
 const REASONS: [(Reason, planner::Reason); 7] = [
     (Reason::Heal, planner::Reason::Heal),
     (Reason::Resize, planner::Reason::Resize),
@@ -34,6 +38,7 @@ pub(super) struct Progress {
     /// The revision of the record that describes the move.
     revision: u64,
     pub percent: u32,
+    /// A text for operators that says what the move is waiting for.
     pub waits_for: String,
     /// When `percent` last rose.
     pub since: Duration,
@@ -81,8 +86,8 @@ impl Directory {
         }
     }
 
-    /// Returns a group's placement to the planner when a node that the operator has chosen for it is dead, unfit, leaving or
-    /// retired.
+    /// Clears a group's requested `destination` if one of its nodes is dead, leaving or retired, or has a failed replica. The
+    /// planner then chooses the nodes again.
     ///
     /// The operator's choice also ends when the group's number of voters differs from the number of chosen nodes. Otherwise: 1. a
     /// pinned import inherits three chosen nodes; 2. its record is updated to its five actual voters; 3. the planner takes the
@@ -185,6 +190,7 @@ impl Directory {
             self.requested.insert(id);
         }
         self.track_deletion(group);
+        // A `Hold` is a reason why the planner must not move the group's replicas.
         let hold = match group.state() {
             State::Purged => {
                 self.bytes.remove(&id);
@@ -204,6 +210,7 @@ impl Directory {
             is_essential: is_directory(id),
         };
         self.planner.set_group(id, described);
+        // A command is waiting for an import to get its voters.
         self.planner.set_awaited(id, is_import(group));
     }
 }

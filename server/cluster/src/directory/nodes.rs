@@ -2,6 +2,9 @@
 //!
 //! A node's health follows from the state of its disk and from its silence, which is the time since its last report. A new leader
 //! counts every silence from zero. `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
+//!
+//! A cell is a set of nodes that share groups. The planner, which places the replicas, guards a cell in which many nodes fail at
+//! once (a mass failure).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,6 +62,7 @@ pub(crate) fn with_cell(
     node
 }
 
+/// Converts a node's record to the planner's form.
 fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node {
     planner::Node {
         zone: node.zone.clone(),
@@ -87,6 +91,7 @@ impl Directory {
         (self.catalog.nodes()).filter(|node| node.wish() == Wish::Active)
     }
 
+    /// Returns the time since the node's last report.
     pub(super) fn silence(&self, node: u32) -> Duration {
         let since = self
             .observed
@@ -245,6 +250,7 @@ impl Directory {
                     }
                 }
             }
+            // A seat is a machine's fixed number, under which each new disk gets a new node id.
             let is_superseded = self.health(old.node_id) == Health::Dead
                 && (self.serving_nodes())
                     .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);
@@ -253,6 +259,7 @@ impl Directory {
                 Wish::Maintenance => self.count_down_maintenance(&mut node),
                 Wish::Leaving if is_empty => node.set_wish(Wish::Retired),
                 Wish::Active if is_empty && is_superseded => node.set_wish(Wish::Retired),
+                // No other desired state ends by itself.
                 _ => {}
             }
             (node != *old).then_some(node)
@@ -260,6 +267,7 @@ impl Directory {
         self.serving_nodes().filter_map(current).collect()
     }
 
+    /// Returns the records of the silent nodes, flagged as confirmed down by the operator.
     pub(super) fn confirmed_failures(&self) -> Vec<NodeRecord> {
         let silent =
             (self.serving_nodes()).filter(|node| self.health(node.node_id) >= Health::Silent);
@@ -313,6 +321,7 @@ impl Directory {
         let mut node = old.clone();
         let is_last = || self.serving_nodes().all(|other| other.node_id == id);
         match (old.wish(), wish) {
+            // The node has already left, so the request changes nothing.
             (Wish::Retired, Wish::Retired | Wish::Leaving) => {}
             (Wish::Retired, _) => {
                 return refuse("is retired for good: start the machine under a new id");

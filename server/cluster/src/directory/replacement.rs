@@ -3,6 +3,10 @@
 //! ```text
 //! `restoring-ID` is recorded ─▶ imported on one node ─▶ given a quorum ─▶ the old group is sealed ─▶ one transaction swaps both
 //! ```
+//!
+//! A tenant is the identity in a group's client certificates. The seal is an entry in the old group's own log (a fence), and
+//! `Fencing` says whether the replacement waits for that entry. The import is the old group's `successor`, and the old group is
+//! the import's `predecessor`. The importer is the node that receives the imported data.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
@@ -50,6 +54,8 @@ pub(super) fn with_tenant_of(tenant: &GroupRecord, import: &GroupRecord) -> Grou
 }
 
 impl Directory {
+    /// Performs one of the two steps of a replacement. A request with an importer creates the import's record. A request with a
+    /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
         let old = self.tenant(&request.group_id.to_string())?;
         self.check_upgraded("replace")?;
@@ -91,6 +97,7 @@ impl Directory {
         Ok(())
     }
 
+    /// Fails if a node runs a release that does not support this operation.
     pub(super) fn check_upgraded(&self, operation: &str) -> Result<(), Status> {
         let older = self.catalog.older_nodes();
         if older.is_empty() {

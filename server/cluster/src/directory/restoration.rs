@@ -1,6 +1,9 @@
 //! Gives an imported group to a tenant that has no live group: a clone, a deleted tenant, or a tenant of another directory.
 //!
 //! The steps are the same as in `replacement.rs`, except that there is no old group to seal.
+//!
+//! A tenant is the identity in a group's client certificates. `wanted` is the record that the tenant should have in the end. Its
+//! tenant id is 0 for a clone, which becomes a new tenant.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
@@ -17,6 +20,7 @@ const NO_GROUP: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
 const PURPOSE: &str = "restoring";
 
+/// Returns the label value that identifies a restore: the tenant, or the name of a clone.
 fn purpose(wanted: &GroupRecord) -> String {
     match wanted.tenant_id {
         0 => wanted.name.clone(),
@@ -31,6 +35,8 @@ fn is_import_for(group: &GroupRecord, wanted: &GroupRecord) -> bool {
 }
 
 impl Directory {
+    /// Performs one of the two steps of a restore. A request with an importer (the node that receives the data) creates the
+    /// import's record. A request with an import's id gives that group to the tenant.
     pub(crate) fn restore_group(&self, request: &RestoreGroupRequest) -> Result<Change, Status> {
         self.check_upgraded("restore")?;
         let mut wanted = GroupRecord {
@@ -116,7 +122,8 @@ impl Directory {
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
             ))),
-            // A group that is created later would get this id, and would then accept the tenant's certificates.
+            // This directory has not allocated the tenant id yet. A later group would get it, and accept the tenant's
+            // certificates.
             None if wanted.tenant_directory_id == 0 => Err(Status::not_found(format!(
                 "this directory never had tenant {}",
                 wanted.tenant_id

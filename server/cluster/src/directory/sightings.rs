@@ -73,6 +73,7 @@ impl Directory {
         if old.state() == State::Creating {
             new.set_state(State::Active);
         }
+        // Every member has started its replica, so the list of initial members (`founders`) is no longer needed.
         if seen.has_met_all {
             new.founders.clear();
         }
@@ -83,6 +84,7 @@ impl Directory {
             new.other_members.clone_from(&seen.other_members);
             new.configuration = seen.configuration;
         }
+        // The operator manages the members of a pinned group, so the record follows their actual number.
         if new.is_pinned {
             let voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
             self.set_voters(&mut new, voters);
@@ -94,6 +96,8 @@ impl Directory {
             progress.percent = seen.percent;
             progress.waits_for.clone_from(&seen.waits_for);
         }
+        // The group has logged its rename or deletion (a fence). If a successor is replacing the group, `due_replacement` handles
+        // the fence instead.
         if seen.is_fenced && (old.successor == 0 || !is_live(old)) {
             new = without_pending_fence(new);
         }

@@ -1,4 +1,6 @@
 //! Builds the leader's responses to requests for the cluster's status (a survey) and for the planner's next steps.
+//!
+//! The planner decides which replicas move to which nodes. A group is blocked if it needs a move, and the planner finds none.
 
 use std::cmp::Reverse;
 
@@ -30,7 +32,7 @@ impl Directory {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
             node.set_health(match (self.health(id), self.report(id)) {
                 (Health::Late, None) => Shown::Unknown,
-                // A restore chooses its node by the shown health, and a node with a failed disk accepts no import.
+                // A node with a failed disk is shown as silent, so that a restore does not choose it for an import.
                 (Health::Late, _) if self.has_failed(id) => Shown::Silent,
                 (Health::Up | Health::Late, _) => Shown::Up,
                 (Health::Silent | Health::Absent, _) => Shown::Silent,
@@ -60,6 +62,7 @@ impl Directory {
             moves: self.moves_under_way().take(MAX_SHOWN).collect(),
             blocked_count: count(blocked.len()),
             blocked: blocked.into_iter().take(MAX_SHOWN).collect(),
+            // These are the sets of nodes (cells) in which the planner has detected a mass failure.
             guarded_cells: self.planner.guarded_cells(),
             ..survey
         }
@@ -90,6 +93,7 @@ impl Directory {
         })
     }
 
+    /// Returns a group's display name, or an empty string if it has none.
     fn name(&self, group: u32) -> String {
         let has_name =
             |group: &&GroupRecord| is_directory(group.group_id) || !group.name.is_empty();

@@ -27,7 +27,9 @@ const AVOIDANCE: Duration = Duration::from_secs(600);
 /// An unbroken series of reports that one voter is unfit.
 #[derive(Debug, Default)]
 pub(super) struct Unfit {
+    /// The time of the first report, or `None` if the entry only records a stalled move.
     first: Option<Duration>,
+    /// The time of the latest report or stalled move.
     last: Duration,
     /// Whether the voter's own node has reported that the replica has no usable state.
     lacks_state: bool,
@@ -36,6 +38,7 @@ pub(super) struct Unfit {
 }
 
 impl Directory {
+    /// Records the unfit voters that the node `reporter` has reported.
     pub(super) fn observe_unfit(&mut self, reporter: u32, voters: Vec<Voter>) {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
         for Voter { group_id, node_id } in voters {
@@ -61,6 +64,7 @@ impl Directory {
             if record.is_some_and(|record| record.nodes.contains(&node)) {
                 age < REPORT_LIFETIME && self.health(node) == Health::Up
             } else {
+                // The node is not a voter. The entry stays for as long as the group should avoid that node.
                 let step = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
                 age < AVOIDANCE && unfit.has_failed && step.is_none_or(|it| it.to != node)
             }
@@ -71,8 +75,8 @@ impl Directory {
     }
 
     /// Refuses a quorum recovery that leaves out a member of a working majority. Otherwise: 1. one member loses its links to the
-    /// others; 2. the operator recovers the group on that member; 3. the others become outcasts, and their acknowledged writes
-    /// are lost.
+    /// others; 2. the operator recovers the group on that member; 3. the others are removed from the group, and their
+    /// acknowledged writes are lost.
     #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;

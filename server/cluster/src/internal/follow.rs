@@ -1,4 +1,7 @@
 //! How a node keeps its copy of the directory's records current: it finds the directory's leader, and sends it periodic reports.
+//!
+//! The directory is the Raft group that stores the records of all nodes and groups, and the catalog is a node's copy of them. The
+//! directory's generation rises with each recovery from a lost quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +15,9 @@ use crate::{Catalog, position};
 
 /// How long a copy counts as current after the node has sent a successful report. A leader responds within a second.
 pub const CURRENT: Duration = Duration::from_millis(2500);
-/// How often a node reports the unfit voters that it knows of.
+/// How often a node reports unfit voters, which have no usable state, make no progress, or are unreachable.
 pub const UNFIT_PERIOD: Duration = Duration::from_secs(5);
-/// The number of nodes outside the directory's group that a leader search also asks for their records and for the leader.
+/// The number of randomly chosen nodes that a search for the leader asks, in addition to the directory's voters.
 const FURTHER_PEERS: usize = 2;
 
 /// The node's last successful report to the directory's leader.
@@ -27,7 +30,8 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Returns the contact that a response proves. The catalog must already include the response's records.
+    /// Returns the contact with `peer`, from its response to a report that was sent at `sent`. The catalog must already include
+    /// the response's records.
     ///
     /// Returns `None` if the peer is not the leader, or leads another generation or history of the directory.
     pub fn of(
@@ -49,6 +53,7 @@ impl Contact {
         })
     }
 
+    /// Whether the report is so recent that the node's copy counts as up to date.
     pub fn is_current(&self, now: Duration) -> bool {
         now < self.at + CURRENT
     }
@@ -95,6 +100,7 @@ pub fn response(
 /// Adds the node's condition to a report. The planner treats a hung node as silent, and a full one as having no free space.
 pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> ReportRequest {
     match condition {
+        // A healthy node's report needs no change.
         NodeCondition::Serving => {}
         NodeCondition::DiskFull => report.used_bytes = report.capacity_bytes,
         NodeCondition::Stuck | NodeCondition::Failed => report.has_failed = true,

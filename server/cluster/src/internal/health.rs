@@ -86,14 +86,15 @@ pub enum Action {
     Visit(Scope),
     /// Wait for a replica to apply a read index. The outcome is [`Input::TestPassed`] or [`Input::TestFailed`].
     Test(GroupId),
-    /// Change whether this node leads groups at all.
+    /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
     /// Transfer the leadership of one group to a peer.
     Transfer(GroupId, NodeId),
     /// Reject appended entries of exactly these groups, to save disk space.
     Decline(Arc<BTreeSet<GroupId>>),
-    /// Announce these replicas to watchers as ready, although no leader has admitted them.
+    /// Announce these replicas to watchers as ready, although no leader has confirmed yet that they are members.
     Announce(Vec<GroupId>),
+    /// Write a log line about a change of the node's health.
     Log(Change),
 }
 
@@ -117,18 +118,25 @@ struct StepContext<'a> {
 #[derive(Debug)]
 pub struct Health {
     settings: Settings,
+    /// The verdicts of the previous step.
     last: Arc<Verdicts>,
+    /// The health checks of other nodes.
     peers: Peers,
+    /// The local followers that may have fallen behind.
     followers: Followers,
+    /// The replication progress of the voters in the groups that this node leads.
     progress: Progress,
     full_disks: FullDisks,
     leadership: Leadership,
     readiness: Readiness,
+    /// The states that were last written to the process's log.
     journal: Journal,
+    /// The time since which each replica has had no leader.
     leaderless: Onsets<GroupId>,
+    /// The time since which each replica with a leader has been replaying its log.
     replaying: Onsets<GroupId>,
     isolated_since: Option<Duration>,
-    /// The time until which [`Verdicts::is_evicting`] holds.
+    /// The time until which open client streams are moved to other members ([`Verdicts::is_evicting`]).
     evicts_until: Duration,
 }
 
@@ -231,6 +239,8 @@ impl Health {
         // A group that is still being created does not count.
         let has_served = |(group, _)| seen.lookups.replica(group).standing == Standing::Current;
         let lacks_any_leader = !seen.unsettled.knows_leader
+            // A node that is enrolled in a cluster's directory also counts the directory's leader. `Confirmed` means that this
+            // leader has just responded.
             && match seen.enrolment {
                 Enrolment::None => leaderless().any(has_served),
                 Enrolment::Unconfirmed => true,
@@ -260,6 +270,8 @@ impl Health {
             .is_some_and(|since| now > since + settings.settling_time());
     }
 
+    /// Finds the replicas that lack a leader or a quorum, or replay for a long time. Starts to move client streams away if the
+    /// node's state has become worse.
     fn evaluate_replicas(&mut self, at: StepContext, verdicts: &mut Verdicts) {
         let StepContext {
             now,
@@ -294,6 +306,7 @@ impl Health {
         verdicts.is_evicting = now < self.evicts_until;
     }
 
+    /// Moves leaderships away while this node is unhealthy, and asks for them again afterwards.
     fn shift_leadership(
         &mut self,
         at: StepContext,

@@ -9,6 +9,9 @@
 //! - One change is in progress at a time. Reports may arrive between its batches.
 //! - A batch is applied to the leader's state and to the node's copy only after the log has committed it.
 //! - A term may end between any two batches.
+//!
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node also has its own copy of the
+//! records.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -44,8 +47,10 @@ pub struct View {
     pub millis: u64,
 }
 
+/// An event that the leader handles in one step.
 pub enum Input {
-    /// The first input: all records in the directory's log, read after earlier leaders were fenced, and those of the node's copy.
+    /// The first input: all records in the directory's log, and those of the node's copy. The log must be read after earlier
+    /// leaders can no longer write to it.
     Loaded {
         log: Records,
         copy: Records,
@@ -59,9 +64,11 @@ pub enum Input {
     Written(Result<(), Status>),
 }
 
+/// The caller's next action.
 pub enum Next {
     /// Write this batch to the log as one transaction.
     Write(Records),
+    /// The change is complete. Holds the response to the client.
     Done(Changed),
 }
 
@@ -86,8 +93,11 @@ impl Default for Limits {
     }
 }
 
+/// The directory's leader during one term.
 pub struct Leader {
+    /// The directory's group id, and the term in which this node leads it.
     mandate: (GroupId, Term),
+    /// The random number that tags this leader's revisions.
     tenure: NonZeroU64,
     limits: Limits,
     directory: Directory,
@@ -95,8 +105,11 @@ pub struct Leader {
     initial: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
     unwritten: VecDeque<Records>,
+    /// The response that is returned once the current change is written.
     response: Changed,
+    /// Whether a write has failed, which ends the term.
     has_failed: bool,
+    /// The time since the term began, without pauses of the process.
     led: Duration,
     last_round: Duration,
     compare_interval: Duration,
@@ -124,6 +137,7 @@ impl Leader {
         }
     }
 
+    /// Handles one input.
     pub fn step(&mut self, view: &View, input: Input) -> Step {
         let mut change = match input {
             Input::Loaded { log, copy } => return self.on_loaded(view, log, copy),
@@ -176,6 +190,8 @@ impl Leader {
         self.advance(view, Some(batch))
     }
 
+    /// Requests the write of the next batch, or completes the change if none is left. `written` is the batch that was just
+    /// committed.
     fn advance(&mut self, view: &View, mut written: Option<Records>) -> Step {
         if let Some(batch) = self.unwritten.front() {
             return Ok((written, Next::Write(batch.clone())));
@@ -216,7 +232,8 @@ impl Leader {
         self.directory.observe(report)
     }
 
-    /// Returns the nodes whose copies should be compared now, and the interval until the next comparison.
+    /// Returns the nodes whose copies of the records should be compared with the leader's now, and the interval until the next
+    /// comparison.
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
         let nodes = nodes_to_compare(&self.directory, own);
         self.compare_interval = match nodes[..] {

@@ -1,5 +1,9 @@
 //! The stateless decisions of the directory's leader: whether it may lead, which records an operator's request (an `Order`)
 //! changes, and when that request is complete.
+//!
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node has a copy of the records. The
+//! directory's generation rises with each recovery from a lost quorum. A sealed group refuses all clients, and a successor is the
+//! import that replaces a group.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
@@ -10,6 +14,7 @@ use tonic::Status;
 use crate::record::{is_sealed, label};
 use crate::{Catalog, Change, Directory, directory_group, is_live, list, position};
 
+/// Returns the error for a request that needs the directory's leader while none is reachable.
 pub fn no_leader() -> Status {
     Status::unavailable(
         "multiraft: the cluster's directory has no leader that this node reaches: existing groups are served, but nothing can be \
@@ -96,9 +101,10 @@ pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change,
     }
 }
 
-/// The progress of an order that has changed a group's record.
+/// The progress of an order that has changed a group's record. A rename or deletion must also enter the group's own log.
 #[derive(Debug)]
 pub enum Completion<'a> {
+    /// The order is complete.
     Done(&'a GroupRecord),
     /// The group has not yet logged its new name or the removal of its seal. No other operation depends on that entry.
     Unlogged(&'a GroupRecord),

@@ -8,6 +8,9 @@
 //! record, so a new leader can continue the move.
 //!
 //! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
+//!
+//! The steward is each node's loop that makes its replicas agree with the directory's records. A managed group is one whose
+//! members the planner chooses. An outcast is a replica that a quorum recovery has left out.
 
 use std::time::Duration;
 
@@ -118,6 +121,7 @@ impl Steward<'_> {
         Action::Change(change.into(), step.map(|_| GroupUpdate::Seen(seen.into())))
     }
 
+    /// Returns the next step of a move: waiting for the new node, transferring the leadership, or changing the membership.
     fn next(&self, step: Move, status: &GroupStatus) -> Next {
         let membership = &status.membership;
         let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
@@ -148,6 +152,8 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
+        // A healing move replaces a voter whose node is silent, or whose replica is unfit. In the first case, it waits while that
+        // node still responds to this leader.
         let is_for_silence = step.reason() == Reason::Heal && !step.is_unfit;
         if let Some(from) =
             from.filter(|from| is_for_silence && responds(*from) && !is_retired_or_failing(*from))

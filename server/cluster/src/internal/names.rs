@@ -1,4 +1,7 @@
 //! Lookups in a node's copy of the records: which group a name refers to, and which replicas must not serve.
+//!
+//! The records come from the directory, which is the cluster's metadata group. A group's epoch rises with each quorum recovery,
+//! so it is 0 for a group that was never recovered.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
@@ -18,7 +21,8 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 /// Whether the replica on `node` belongs to a deleted group, or is an outcast (a member that a quorum recovery has left out).
 ///
 /// A recovery of the directory retires its lost nodes, and removes them from the lists of outcasts. A retired node is therefore
-/// treated as an outcast of every recovered group. Only current members are exempt: the target of a move can be such an outcast.
+/// treated as an outcast of every recovered group. It is exempt only if the record lists it as a member. Being the target of a
+/// move is not enough.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {

@@ -3,6 +3,9 @@
 //! A recovery continues without members that may only be partitioned away. The rules refuse a recovery while a majority still
 //! works, and stop the members that a recovery has left out (the outcasts). `docs/internals/cluster.md#recoveries` gives each
 //! rule with its reason.
+//!
+//! The directory is the Raft group that stores the records of all nodes and groups. A `Sighting` is a group's state as its leader
+//! reports it. A pinned group has its members chosen by the operator, and a managed group by the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +27,8 @@ pub fn refused(why: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("nothing was changed: {why}"))
 }
 
-/// Returns the epoch of a term. Each quorum recovery advances the term into the next epoch, which needs no directory.
+/// Returns the epoch of a term. An epoch is a range of `TERM_LEAP` terms, and each quorum recovery jumps into the next one. The
+/// term alone therefore shows that a group was recovered.
 pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
@@ -88,7 +92,9 @@ pub fn check_survivor(
 #[derive(Debug)]
 pub struct Recovery {
     founder: NodeId,
+    /// The nodes that the operator has declared lost.
     lost: Vec<u32>,
+    /// The newest copy of the records that has been received so far.
     newest: Records,
     /// The nodes that were asked for their copies, and whether each has responded.
     asked: BTreeMap<u32, bool>,
@@ -101,12 +107,13 @@ pub struct Recovery {
 /// The founder's next step.
 #[derive(Debug)]
 pub enum Next {
-    /// Claim a survivor for this recovery, and ask for its copy.
+    /// Ask a survivor for its copy, and reserve it so that no concurrent recovery can use it.
     Claim(NodeRecord),
     /// Ask a supposedly lost node for its copy, to confirm that it does not respond.
     Probe(NodeRecord),
-    /// Store the records on these survivors, and on the founder last. Otherwise: 1. only the founder has the new generation, and
-    /// fails; 2. the others recover with a lower generation, and run for months; 3. the founder returns, and its records win.
+    /// Create the new directory: store its records on these survivors, and on the founder last. Otherwise: 1. only the founder
+    /// has the new generation, and fails; 2. the others recover with a lower generation, and run for months; 3. the founder
+    /// returns, and its records win.
     Found(Records, Vec<NodeId>),
 }
 
@@ -162,6 +169,7 @@ impl Recovery {
         for node in survivors.clone() {
             match self.asked.get(&node.node_id) {
                 None => return Ok(Next::Claim(node.clone())),
+                // This survivor has sent its copy.
                 Some(true) => {}
                 Some(false) => {
                     return Err(refused(format!(
@@ -176,6 +184,7 @@ impl Recovery {
             match self.asked.get(&id) {
                 None => return Ok(Next::Probe(node.clone())),
                 Some(true) => return Err(refused(format!("node {id} answers, so it is not lost"))),
+                // This node has not responded, which confirms that it is lost.
                 Some(false) => {}
             }
         }

@@ -6,6 +6,9 @@
 //! A group without a fit replica is thus served by the best one that it has.
 //!
 //! `docs/internals/cluster.md#routing` lists the criteria by which the members are ranked.
+//!
+//! A group's record comes from the cluster's directory. A pinned group is one whose members the operator manages, so the planner
+//! moves none of its replicas.
 
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::GroupRecord;
@@ -90,7 +93,8 @@ pub fn takes(fitness: Fitness, round: Round) -> bool {
 
 /// Returns the members to try again after all have declined: those that are fitter than the local replica, the fittest first.
 pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<NodeId> {
-    // A fit replica forwards only because it leaves the group.
+    // A fit replica forwards only because it is leaving the group. It then ranks as `Sick`, so a member that is merely waiting is
+    // preferred.
     let own = if own == Fitness::Fit {
         Fitness::Sick
     } else {

@@ -2,6 +2,9 @@
 //!
 //! The rules decide when a blank seat (one with an empty disk) may create a cluster, and when the cluster has repaired the loss
 //! of a seat's disk.
+//!
+//! A candidate is a blank seat that the operator has asked to create (found) the cluster. The directory is the cluster's metadata
+//! group, and the catalog is a node's copy of its records.
 
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
@@ -10,6 +13,7 @@ use crate::{Catalog, is_live, members};
 /// The difference between two successive node ids of one seat.
 pub const SEAT_STRIDE: u32 = 10_000;
 
+/// Whether two different node ids belong to one seat.
 fn are_siblings(one: u32, other: u32) -> bool {
     one != other && one % SEAT_STRIDE == other % SEAT_STRIDE
 }
@@ -81,7 +85,8 @@ pub enum Unhealed {
     MissingVoter(u32),
 }
 
-/// Fails while a managed group has less redundancy because this node's seat has lost a disk.
+/// Fails while a managed group (one whose members the planner chooses) has less redundancy because this node's seat has lost a
+/// disk.
 pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     if catalog
         .cluster()

@@ -12,6 +12,9 @@
 //! An initial member that has never had a replica is always bootstrapped, however late that is. It does not join the group as a
 //! new member, because a joining replica cannot vote until a quorum without it has confirmed a commit index for it (scenario
 //! `limit_joining_founder`).
+//!
+//! The directory is the cluster's metadata group, and the catalog is this node's copy of its records. A sealed group refuses all
+//! clients. A pinned group has its members chosen by the operator. A group's epoch is 0 until its first quorum recovery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,6 +90,7 @@ enum Need {
     Lead,
     /// This node would have to change or report the group if it became the leader.
     StandBy,
+    /// The group's data was deleted for good, so the replica must be discarded.
     Purge,
     /// The replica belongs to a former directory, or has stopped as an outcast.
     SetAside,
@@ -102,6 +106,7 @@ enum Need {
 #[derive(Debug)]
 pub enum Action {
     Wait,
+    /// Create the replica as an initial member.
     Bootstrap(Membership),
     Join(Membership),
     /// Confirm the leadership with a read index, and pass the group's status to [`Task::lead`].
@@ -110,10 +115,13 @@ pub enum Action {
     /// Propose a membership change. If it is refused, report the update to the directory.
     Change(Box<ConfChange>, Option<GroupUpdate>),
     TransferLeadership(NodeId),
+    /// Report this update to the directory.
     Publish(GroupUpdate),
+    /// Stop the replica as an outcast, and keep its data.
     Stop,
     /// Export the replica to a file, and discard it if that succeeds.
     SetAside,
+    /// Delete the replica without an export.
     Discard,
 }
 
@@ -123,7 +131,9 @@ pub struct Task {
     group: GroupId,
     /// The last need, and the version of the record that it followed from.
     last: Option<(Need, (u32, u64))>,
+    /// The time since which `last` has been unchanged.
     since: Duration,
+    /// The interval until the next step.
     pause: Duration,
 }
 
@@ -256,6 +266,7 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
         configuration: membership.index.0,
         name: logged.name,
         port: logged.port,
+        // Whether every member has started, so that the membership has the id of its data directory.
         has_met_all: (membership.members.keys())
             .all(|node| membership.incarnations.contains_key(node)),
         ..Sighting::default()
@@ -300,7 +311,7 @@ impl Steward<'_> {
         unfit
     }
 
-    /// Whether the record may still rely on a replica that has learnt only from a recovery's survivors that it is an outcast.
+    /// Whether an outcast replica must be kept for now, because the directory has not confirmed that it is an outcast.
     fn may_rely_on_replica(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
         let is_overdue = self.is_current && waited > REMOVAL_TIMEOUT;
@@ -315,6 +326,7 @@ impl Steward<'_> {
             .map_or(0, |cluster| cluster.generation)
     }
 
+    /// Returns the version of a group's record: the directory's generation, which rises with each recovery, and the revision.
     fn version(&self, group: GroupId) -> (u32, u64) {
         (
             self.generation(),
@@ -328,11 +340,13 @@ impl Steward<'_> {
         (record.r#move).is_some_and(|step| step.to == self.node.get() && !step.is_undone)
     }
 
+    /// Compares a group's local replica with its record. Returns `None` if they agree.
     fn need(&self, group: GroupId) -> Option<Need> {
         let (me, record) = (self.node.get(), self.catalog.group(group.0));
         let Some((membership, leader)) = self.replicas.replica(group) else {
             return self.need_without_replica(record?);
         };
+        // The directory's group id falls with each generation.
         let is_former = is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former || self.replicas.is_outcast(group) {
             // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
@@ -359,6 +373,7 @@ impl Steward<'_> {
             return None;
         }
         let seen = sighting(group, &membership, Logged::default());
+        // In the first case, the record describes an unrelated group with the same id.
         if !is_member && !same_group(record, &seen) {
             None
         } else if is_purged {
@@ -396,6 +411,7 @@ impl Steward<'_> {
         }
     }
 
+    /// Returns the fence that this version of the record calls for.
     fn fence(&self, record: &GroupRecord) -> Fence {
         Fence {
             generation: self.generation(),
@@ -450,6 +466,7 @@ impl Steward<'_> {
         )
     }
 
+    /// Returns the membership with which this node joins the group as a learner.
     fn joining(&self, record: &GroupRecord) -> Option<Membership> {
         let (role, address) = (MemberRole::Learner, self.address_of(self.node)?);
         let mut membership = self.membership(&record.nodes);

@@ -76,6 +76,7 @@ impl Follower {
         Ok(())
     }
 
+    /// Returns a lease's TTL in the etcd, or `None` if the lease has ended there. Retries until a stop is requested.
     async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Error> {
         loop {
             let asked = async {
@@ -118,6 +119,7 @@ impl Follower {
     /// Grants and revokes leases in the group until it has the same ones as the etcd. The watch does not report leases without
     /// keys, because they create no revision.
     pub(super) async fn compare_leases(&mut self) -> Result<(), Error> {
+        // The comparison is skipped until the group's leases have been listed.
         let Some(in_group) = self.leases.ids() else {
             return Ok(());
         };
@@ -178,6 +180,7 @@ impl Follower {
         };
         let request = self.client.group_request(&self.target.group, request);
         match self.client.kv().compact(request).await {
+            // `OutOfRange` means that the group is already compacted that far.
             Err(status) if status.code() != Code::OutOfRange => {
                 return Err(self.client.failure("import", status));
             }

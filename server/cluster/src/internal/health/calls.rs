@@ -1,4 +1,6 @@
 //! Tracks failed and slow client calls. A call records its outcome at once, because the route of the next call depends on it.
+//!
+//! A streak is a run of consecutive failed calls of one group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +33,7 @@ struct Streak {
 }
 
 impl Calls {
+    /// Records that a member was slow with a group's call, or declined it.
     pub fn on_late(&mut self, now: Duration, group: GroupId, member: NodeId) {
         self.late.insert((group, member), now);
     }

@@ -31,6 +31,7 @@ const PART_GROUPS: usize = 800;
 /// One node's report about full disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Notice {
+    /// Whether the node has too little free disk space for puts.
     lacks_room: bool,
     /// The groups that the node leads, and that need a full voter.
     groups: Arc<BTreeSet<GroupId>>,
@@ -59,6 +60,7 @@ impl Notice {
         parts.into()
     }
 
+    /// Merges one received part, which replaces the groups in its range of ids.
     fn take_part(&mut self, part: &PeerRequest) {
         self.lacks_room = part.lacks_room();
         let is_covered = |group: &GroupId| {
@@ -80,6 +82,7 @@ impl Notice {
 /// This node's view of the full disks in the cluster.
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
+    /// The notice that this node sends.
     own: Notice,
     /// The peers' notices that report a lack of space, with their times of arrival.
     received: BTreeMap<NodeId, (Duration, Notice)>,
@@ -87,8 +90,11 @@ pub(super) struct FullDisks {
     sent: BTreeMap<NodeId, (Duration, Notice)>,
     /// The peers to which a notice is in flight.
     sending: BTreeSet<NodeId>,
+    /// The local groups whose quorum needs a full voter, while this node is full. They may use its reserve.
     needing: Arc<BTreeSet<GroupId>>,
+    /// The groups whose entries this node rejects, to save space.
     declined: Arc<BTreeSet<GroupId>>,
+    /// The backoff between attempts to transfer the leadership of groups that this node wants to decline.
     transfers: Backoff,
 }
 
@@ -103,6 +109,8 @@ impl FullDisks {
         self.sending.remove(&peer);
     }
 
+    /// Updates the verdicts about full disks, and sends this node's notice. `visited` has the replication progress of all led
+    /// groups, if it has just been read.
     pub fn step(
         &mut self,
         at: StepContext,
@@ -170,6 +178,7 @@ impl FullDisks {
         );
 
         let (needing, mut declined) = self.divide_groups(at, verdicts);
+        // Groups are declined only if another group needs the reserve, and half of that reserve is already used.
         if needing.is_empty() || at.seen.disk.free_space < FreeSpace::FewDeletions {
             declined.clear();
         }

@@ -13,9 +13,10 @@ use super::{Action, Standing, StepContext};
 
 /// The interval between two tests of one replica.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
-/// The maximum number of tests in flight. They share the shards' inboxes with client requests.
+/// The maximum number of tests in flight. They share the engine's request queues with clients.
 const MAX_IN_FLIGHT: usize = 256;
 
+/// The read index tests of this node's followers, by group.
 #[derive(Debug, Default)]
 pub(super) struct Followers {
     /// The replicas whose last test has failed.
@@ -43,6 +44,7 @@ impl Followers {
 
     /// Starts the tests that are due, and returns the replicas that are behind.
     pub fn step(&mut self, at: StepContext, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
+        // `Standing::Current` means that the replica has caught up once since it started.
         let follows = |group: &GroupId| {
             let replica = at.seen.lookups.replica(*group);
             replica.standing == Standing::Current

@@ -30,10 +30,15 @@ pub enum Change {
 /// The worst problem that is known of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerState {
+    /// The peer is reachable, and has no known problem.
     Reached,
+    /// The peer has no disk space for puts.
     Full,
+    /// Some of the peer's voters make no progress.
     Stalled,
+    /// The path to the peer drops large packets.
     Lossy,
+    /// The peer is unreachable.
     Lost,
 }
 
@@ -107,12 +112,14 @@ impl Topic {
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     peers: BTreeMap<NodeId, PeerState>,
+    /// The time since which each peer has been known.
     known_peers: Onsets<NodeId>,
     /// The groups of each topic's last line, and the time of the next comparison.
     topics: BTreeMap<Topic, (BTreeSet<GroupId>, Duration)>,
 }
 
 impl Journal {
+    /// Returns the changes to log. `last` has the verdicts (the health conclusions) of the previous step.
     pub fn step(&mut self, at: StepContext, last: &Verdicts, verdicts: &Verdicts) -> Vec<Change> {
         let mut changes = Vec::new();
         if last.condition() != verdicts.condition() {
@@ -146,6 +153,7 @@ impl Journal {
             } else {
                 PeerState::Reached
             };
+            // A new peer is not logged as unreachable while its first connection is still being set up.
             let is_first_dial = state == PeerState::Lost
                 && !self.peers.contains_key(&peer)
                 && self.known_peers.age(at.now, peer) <= at.settings.settling_time();

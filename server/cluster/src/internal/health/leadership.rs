@@ -19,9 +19,10 @@ use super::timing::Backoff;
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
-/// The number of consecutive outages that can be chance, and cause no delay.
+/// The number of consecutive outages that cause no delay, because they may be unrelated.
 const UNDELAYED_OUTAGES: u32 = 2;
-/// Limits the delay, because a full leader refuses puts meanwhile, and the next outage may have another cause.
+/// The maximum number of times that the delay doubles. It is limited because a full leader refuses puts meanwhile, and the next
+/// outage may have another cause.
 const MAX_DOUBLINGS: u32 = 4;
 /// The count of outages is reset after the node has been healthy for this time, plus four times its delay.
 const RESET_TIME: Duration = Duration::from_secs(60);
@@ -40,11 +41,13 @@ pub enum Shift {
 /// The state of the rules that move leaderships away from an unhealthy node.
 #[derive(Debug, Default)]
 pub struct Leadership {
+    /// The current outage, if there is one.
     outage: Option<Outage>,
     /// The number of past outages with a transfer, since the count was last reset.
     outages: u32,
     /// When the last outage with a transfer ended.
     recovered_at: Duration,
+    /// The time at which the node will ask for leaderships again.
     leads_again_at: Option<Duration>,
 }
 
@@ -121,6 +124,7 @@ impl Leadership {
             .map(|_| Shift::LeadAgain)
     }
 
+    /// Returns the delay that the past outages cause.
     fn delay(&self) -> Duration {
         match self.outages.checked_sub(UNDELAYED_OUTAGES) {
             Some(doublings) => TRANSFER_TIMEOUT * (1 << doublings.min(MAX_DOUBLINGS)),

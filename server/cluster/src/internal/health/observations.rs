@@ -17,16 +17,18 @@ use crate::internal::seats::Unhealed;
 pub struct Observations<'a> {
     /// Whether the node has started all its services.
     pub has_started: bool,
+    /// The state of this node's disk.
     pub disk: Disk,
     /// A counter of the entries that were appended to the log.
     pub logged_entries: u64,
     /// The nodes that share a group with this one.
     pub peers: BTreeSet<NodeId>,
+    /// The peers to which this node has a Raft connection.
     pub connected: BTreeSet<NodeId>,
     /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
     pub enrolment: Enrolment,
-    /// Whether peers have a divergent history of the directory's records.
+    /// Whether peers have a divergent history of the records in the directory, which is the cluster's metadata group.
     pub has_conflicting_records: bool,
     pub unsettled: Unsettled,
     /// The groups whose calls keep failing, from [`Calls::failing`](super::Calls::failing).
@@ -46,7 +48,8 @@ pub trait Lookups {
     fn members(&self, group: GroupId) -> Option<Configuration>;
     /// Returns some other nodes from the directory's records, to which this node would forward calls.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
-    /// Fails if this node's machine (its seat) has lost a disk, and the cluster has not yet repaired that loss.
+    /// Fails if this node's machine has lost a disk, and the cluster has not yet repaired that loss. A seat is a machine's fixed
+    /// number, under which each new disk gets a new node id.
     fn check_seat(&self) -> Result<(), Unhealed>;
 }
 
@@ -55,11 +58,17 @@ pub trait Lookups {
 pub enum Input {
     /// A peer's response. The health is `None` for a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
+    /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
+    /// A peer's notice about full disks.
     Notice(NodeId, Box<PeerRequest>),
+    /// The sending of this node's notice to a peer has ended.
     Notified(NodeId),
+    /// The local follower has applied a read index in time.
     TestPassed(GroupId),
+    /// The local follower has not applied a read index in time.
     TestFailed(GroupId),
+    /// The replication progress of groups that this node leads.
     Visited(Scope, Vec<LedGroup>),
 }
 
@@ -152,6 +161,7 @@ impl From<Condition> for NodeCondition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Enrolment {
     None,
+    /// The node is enrolled, but has no recent response from the directory's leader.
     Unconfirmed,
     /// The directory's leader has just responded.
     Confirmed,
@@ -165,7 +175,7 @@ pub struct Unsettled {
     pub led_replays: Vec<GroupId>,
     /// The replicas that have their data but must not serve, each with the reason.
     pub withdrawn: BTreeMap<GroupId, Withdrawal>,
-    /// The replicas that no leader is known to have admitted.
+    /// The replicas that no leader is known to have admitted, which means confirmed as members.
     pub unadmitted: BTreeMap<GroupId, Admission>,
     /// Whether a leader has admitted any replica of this node.
     pub has_admitted: bool,
@@ -204,9 +214,11 @@ pub struct Replica {
 pub enum Standing {
     Absent,
     Witness,
+    /// The replica has no usable state machine.
     NoState,
     /// The replica has not applied a read index since it started, or since its state was rebuilt.
     Replaying,
+    /// The replica has caught up, and is in service.
     Current,
 }
 
@@ -216,6 +228,7 @@ pub struct LedGroup {
     pub group: GroupId,
     pub members: Configuration,
     pub commit: Index,
+    /// The leader's last log index.
     pub last: Index,
     pub followers: Vec<Follower>,
 }

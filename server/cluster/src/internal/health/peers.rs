@@ -67,6 +67,7 @@ struct Peer {
     /// The kind of the request in flight, or of the next request if none is in flight.
     check: CheckKind,
     in_flight_since: Option<Duration>,
+    /// The earliest time of the next request.
     due: Duration,
     /// The response to the last health check.
     response: Option<Response>,
@@ -74,6 +75,7 @@ struct Peer {
     failure: Option<Failure>,
 }
 
+/// The failed requests to one peer since its last successful health check.
 #[derive(Debug, Default, Clone, Copy)]
 struct Failure {
     /// The number of further health checks that have failed, each after a successful probe.
@@ -108,6 +110,7 @@ impl Peers {
                     ..Peer::default()
                 };
             }
+            // The peer responds to small requests, so a full health check follows at once.
             CheckKind::Probe => {
                 peer.check = CheckKind::Health;
                 peer.due = now;
@@ -147,12 +150,13 @@ impl Peers {
         (peer, asked_at)
     }
 
+    /// Checks all nodes that share a group with this one, and the nodes to which it would forward calls.
     pub fn ask_all(&mut self, at: StepContext, actions: &mut Vec<Action>) {
         let all = &at.seen.peers | &at.seen.lookups.recorded_nodes();
         self.ask(at.now, &all, actions);
     }
 
-    /// Checks the connected `suspects`, and each peer whose path may be lossy.
+    /// Checks the connected `suspects` (the nodes with a voter that makes no progress), and each peer whose path may be lossy.
     ///
     /// Such a path is still checked after the trouble that exposed it has ended. Otherwise: 1. an unready node gets no calls;
     /// 2. no call fails; 3. the node becomes ready again.
@@ -177,6 +181,7 @@ impl Peers {
         self.ask(at.now, &wanted, actions);
     }
 
+    /// Sends a request to each `wanted` peer whose interval has passed, and drops the state of the other peers.
     fn ask(&mut self, now: Duration, wanted: &BTreeSet<NodeId>, actions: &mut Vec<Action>) {
         self.0
             .retain(|node, peer| wanted.contains(node) || peer.in_flight_since.is_some());

@@ -38,21 +38,25 @@ pub enum Scope {
     All,
 }
 
+/// The results of the visits so far.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The voters that lacked entries at the last visit.
     lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
     /// The nodes with a voter that stands still.
     suspects: BTreeSet<NodeId>,
-    /// The last time at which each node reduced a lasting lag.
+    /// The last time at which each node made progress on a lag that it already had at an earlier visit.
     catching_up: BTreeMap<NodeId, Duration>,
     visited_at: Duration,
+    /// Whether a visit was requested, and its result has not arrived yet.
     is_visiting: bool,
+    /// The node's count of appended entries at the previous step.
     logged_entries: u64,
     /// When `logged_entries` last changed.
     logged_at: Option<Duration>,
 }
 
+/// A lagging voter's match index, and its leader's commit index.
 #[derive(Debug, Clone, Copy)]
 struct Lag {
     matched: Index,
@@ -63,6 +67,7 @@ struct Lag {
 }
 
 impl Progress {
+    /// Compares the progress of these groups with that of the previous visit.
     pub fn on_visit(&mut self, now: Duration, groups: &[LedGroup]) {
         let before = std::mem::replace(&mut self.lagging, lags(now, groups));
         self.suspects.clear();
@@ -108,6 +113,7 @@ impl Progress {
         })
     }
 
+    /// Adds the stalled voters to the verdicts, and requests the next visit when its time has come.
     pub fn step(
         &mut self,
         at: StepContext,

@@ -6,6 +6,9 @@
 //! A seat is a machine's fixed number, under which each new disk gets a new node id. After a seat has lost its disk, its groups
 //! are a voter short until they have replaced the former id. The node is not ready before that. `docs/internals/cluster.md#seats`
 //! lists all cases in which a seat waits.
+//!
+//! A leader admits a replica by confirming that it is a member. An enrolled node is one that the cluster's directory (its
+//! metadata group) has recorded with its disk.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +23,8 @@ use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
 const STARTING_TIME: Duration = Duration::from_secs(120);
-/// How long `member_ready` waits for a first response from the group. It exceeds the transport's interval between two dials.
+/// How long the event `member_ready` waits for a first response from the group. It exceeds the transport's interval between two
+/// dials.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready. Its text is the body of `/readyz`.
@@ -28,11 +32,14 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Unready {
     /// The node is failed, stuck or isolated. The text comes from [`Verdicts::uselessness`].
     Unusable(&'static str),
+    /// The cluster has not yet repaired the loss of this seat's disk.
     Unhealed(Unhealed),
     /// Replicas have their data but must not serve. Holds the most serious reason, its first group, and its number of groups.
     Withdrawn(Withdrawal, GroupId, usize),
+    /// Peers have a divergent history of the directory's records.
     ConflictingRecords,
     CatchingUp,
+    /// No leader of this group has admitted the local replica.
     NotAdmitted(GroupId),
 }
 
@@ -43,11 +50,14 @@ pub(super) struct Readiness {
     behind: Vec<GroupId>,
     /// The last time at which a replica in `behind` had a leader, and the disk space to catch up.
     could_catch_up_at: Duration,
+    /// Whether the seat's check has passed for good.
     is_healed: bool,
+    /// The time since which each replica has waited for its admission.
     unadmitted: Onsets<GroupId>,
 }
 
 impl Readiness {
+    /// Returns the most serious reason why the node is not ready, or `None` if it is ready.
     pub fn step(
         &mut self,
         at: StepContext,
@@ -130,6 +140,7 @@ impl Readiness {
         let unsettled = &at.seen.unsettled;
         let awaited = unsettled.unadmitted.iter().find(|(group, admission)| {
             let is_overdue = self.unadmitted.age(at.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
+            // A withheld replica has not been announced to watchers as ready yet.
             let is_withheld = **admission == Admission::Withheld;
             !unsettled.has_admitted || (is_withheld && (self.is_starting(at.now) || is_overdue))
         });
@@ -171,6 +182,7 @@ fn can_serve(at: StepContext, verdicts: &Verdicts) -> bool {
     at.seen.enrolment == Enrolment::Confirmed || at.seen.lookups.groups().into_iter().any(serves)
 }
 
+/// Returns the most serious reason for which replicas are withdrawn from service, if any are.
 fn worst_withdrawal(at: StepContext) -> Option<Unready> {
     let withdrawn = &at.seen.unsettled.withdrawn;
     let (group, worst) = withdrawn

@@ -17,6 +17,7 @@ impl<K> Default for Onsets<K> {
 }
 
 impl<K: Copy + Ord> Onsets<K> {
+    /// Starts the time of each new key at `now`, and drops the keys that are missing from `keys`.
     pub fn update(&mut self, now: Duration, keys: impl Iterator<Item = K> + Clone) {
         if !keys.clone().eq(self.0.keys().copied()) {
             let onset = |key| (key, self.0.get(&key).copied().unwrap_or(now));
@@ -49,6 +50,7 @@ impl Backoff {
         now >= self.due
     }
 
+    /// Records an attempt, and doubles the pause before the next one. The pause is at least `first_pause`.
     pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
         self.pause = (2 * self.pause).max(first_pause).min(MAX_BACKOFF);
         self.due = now + self.pause;

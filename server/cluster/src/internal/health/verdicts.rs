@@ -18,11 +18,12 @@ use crate::internal::route::Fitness;
 pub struct Verdicts {
     pub node: NodeId,
     pub disk: Disk,
+    /// The reason why the node fails its readiness check, if it does.
     pub unready: Option<Unready>,
     /// Whether no majority of the peers responds, and no working path leads to a leader.
     pub is_isolated: bool,
-    /// Whether the node has just become worse, so that open streams should move to other members. A stream that opens after this
-    /// period stays, because it has found no better member.
+    /// Whether the node's health has just become worse, so that open streams should move to other members. A stream that opens
+    /// after this period stays, because it has found no better member.
     pub is_evicting: bool,
     /// This node, and the connected peers that are not lossy.
     pub reached: BTreeSet<NodeId>,
@@ -34,7 +35,8 @@ pub struct Verdicts {
     pub full_nodes: BTreeSet<NodeId>,
     /// The groups whose quorum needs a voter with a full disk, by the leader that has reported them.
     pub reported_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
-    /// The groups that may use the reserve of this full node, because each of their quorums has a full voter.
+    /// The groups whose every quorum includes a voter with a full disk. They may use the space that this full node reserves for
+    /// deletions.
     pub needing: Arc<BTreeSet<GroupId>>,
     /// The groups whose entries this node rejects, to save space.
     pub declined: Arc<BTreeSet<GroupId>>,
@@ -42,7 +44,7 @@ pub struct Verdicts {
     pub leaderless: BTreeSet<GroupId>,
     /// The subset of `leaderless` in which this node reaches no quorum.
     pub without_quorum: BTreeSet<GroupId>,
-    /// The replicas without a leader whose groups may go on without them.
+    /// The replicas that know no leader, while the other members may still have one.
     pub cut_off: BTreeSet<GroupId>,
     /// The replicas that have a leader, and take long to catch up.
     pub long_replays: BTreeSet<GroupId>,
@@ -60,11 +62,14 @@ pub enum Obstacle {
     /// The replica is missing, deleted, halted or a witness, or its node has failed.
     NoState,
     Corrupt,
+    /// The disk hangs or returns errors.
     Stuck,
     DiskFull,
     /// The disk accepts the leader's entries, but the node refuses new data from its own clients.
     NearlyFull,
+    /// The replica has not caught up since it started.
     Replaying,
+    /// The replica had caught up, and has fallen behind again.
     Behind,
     Leaderless,
     /// The replica gets nothing from a leader, and its group may go on without it.
