@@ -20,7 +20,7 @@ const STACK_BYTES: usize = 256 << 10;
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
 /// The number of appends between two compactions of a group, with steady compaction. The entries of that many appends are kept.
-const COMPACT_EACH: u64 = 64;
+const COMPACTION_PERIOD_APPENDS: u64 = 64;
 
 /// The parameters of one run of the append workload.
 #[derive(Debug, Clone, Copy)]
@@ -91,12 +91,12 @@ impl GroupState {
     /// Returns the group's next append, and advances the state past it.
     fn next(&mut self, plan: &Plan) -> Append {
         self.appends += 1;
-        let kept = COMPACT_EACH * plan.batch;
+        let kept_entries = COMPACTION_PERIOD_APPENDS * plan.batch;
         let compacts = plan.compaction == Compaction::Steady
-            && self.appends.is_multiple_of(COMPACT_EACH)
-            && self.last > self.compacted + kept;
+            && self.appends.is_multiple_of(COMPACTION_PERIOD_APPENDS)
+            && self.last > self.compacted + kept_entries;
         if compacts {
-            self.compacted = self.last - kept;
+            self.compacted = self.last - kept_entries;
         }
         let append = Append {
             group: self.group,
@@ -125,12 +125,12 @@ pub(super) fn run(
             let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
             let work = move || {
                 std::thread::sleep(start.saturating_duration_since(Instant::now()));
-                let mut out = store.writer(number);
-                let ended = append_until(&mut out, plan, number, window, stop);
-                if ended.is_err() {
+                let mut writer = store.writer(number);
+                let outcome = append_until(&mut writer, plan, number, window, stop);
+                if outcome.is_err() {
                     stop.set();
                 }
-                ended
+                outcome
             };
             match thread.spawn_scoped(scope, work) {
                 Ok(thread) => threads.push(thread),
@@ -140,22 +140,28 @@ pub(super) fn run(
                 }
             }
         }
-        let watch = || {
+        let check_store = || {
             bar.tick();
             store.check()
         };
-        let ended = stop.sleep_until(start + plan.warmup, watch).and_then(|()| {
-            let (bytes, mut before) = (store.written_bytes(), Counters::now(dir, 0));
-            let began = Instant::now();
-            before.syncs = store.syncs(); // read last, because sampling the other counters is slow
-            window.has_begun.store(true, Ordering::Relaxed);
-            stop.sleep_until(began + plan.seconds, watch)?;
-            window.has_ended.store(true, Ordering::Relaxed);
-            let (syncs, time) = (store.syncs(), began.elapsed());
-            let bytes = store.written_bytes() - bytes;
-            Ok((time, bytes, Counters::now(dir, syncs).since(&before)))
-        });
-        if ended.is_err() {
+        let outcome = stop
+            .sleep_until(start + plan.warmup, check_store)
+            .and_then(|()| {
+                let (bytes, mut start_counters) = (store.written_bytes(), Counters::now(dir, 0));
+                let window_start = Instant::now();
+                start_counters.syncs = store.syncs(); // read last, because sampling the other counters is slow
+                window.has_begun.store(true, Ordering::Relaxed);
+                stop.sleep_until(window_start + plan.seconds, check_store)?;
+                window.has_ended.store(true, Ordering::Relaxed);
+                let (syncs, time) = (store.syncs(), window_start.elapsed());
+                let bytes = store.written_bytes() - bytes;
+                Ok((
+                    time,
+                    bytes,
+                    Counters::now(dir, syncs).since(&start_counters),
+                ))
+            });
+        if outcome.is_err() {
             stop.set();
         }
         let mut measurement = Measurement {
@@ -165,24 +171,24 @@ pub(super) fn run(
             spent: Counters::default(),
             bounds: Vec::new(),
         };
-        let (mut failed, mut max_rounds) = (None, 0);
+        let (mut first_error, mut max_rounds) = (None, 0);
         for thread in threads {
             match thread.join().expect("a thread that appends does not panic") {
-                Ok((latency, own)) => {
+                Ok((latency, group_states)) => {
                     max_rounds = max_rounds.max(latency.len() / u64::from(plan.depth));
                     measurement.latency.add(latency).expect("equal histograms");
-                    let own = own.iter().filter(|own| own.last > 0);
-                    measurement
-                        .bounds
-                        .extend(own.map(|own| (own.group, own.compacted + 1, own.last)));
+                    let group_states = group_states.iter().filter(|state| state.last > 0);
+                    measurement.bounds.extend(
+                        group_states.map(|state| (state.group, state.compacted + 1, state.last)),
+                    );
                 }
                 // Only the original error is reported. The other threads have stopped because of it.
                 Err(BenchError::Stopped) => {}
-                Err(error) => failed = failed.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        failed.map_or(Ok(()), Err)?;
-        (measurement.time, measurement.log_bytes, measurement.spent) = ended?;
+        first_error.map_or(Ok(()), Err)?;
+        (measurement.time, measurement.log_bytes, measurement.spent) = outcome?;
         // Each round of a writer needs its own sync. The counter may miss the first round's sync, which can start before the
         // window.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
@@ -192,14 +198,14 @@ pub(super) fn run(
 
 /// Runs one writer until the window ends. Returns the latencies of its appends, and the final state of its groups.
 fn append_until(
-    out: &mut impl Writer,
+    writer: &mut impl Writer,
     plan: &Plan,
     number: u32,
     window: &Window,
     stop: &Stop,
 ) -> Result<(Histogram<u64>, Vec<GroupState>), BenchError> {
     let groups = (1..=plan.groups).filter(|group| (group - 1) % plan.writers == number);
-    let mut own: Vec<GroupState> = groups
+    let mut group_states: Vec<GroupState> = groups
         .map(|group| GroupState {
             group,
             appends: 0,
@@ -213,14 +219,14 @@ fn append_until(
         stop.check()?;
         round.clear();
         for _ in 0..plan.depth {
-            round.push(own[next].next(plan));
-            next = (next + 1) % own.len();
+            round.push(group_states[next].next(plan));
+            next = (next + 1) % group_states.len();
         }
         let start = Instant::now();
-        out.append(&round)?;
+        writer.append(&round)?;
         let end = Instant::now();
         if window.has_ended.load(Ordering::Relaxed) {
-            return Ok((latency, own));
+            return Ok((latency, group_states));
         }
         if window.has_begun.load(Ordering::Relaxed) {
             let nanoseconds = u64::try_from((end - start).as_nanos()).unwrap_or(u64::MAX);

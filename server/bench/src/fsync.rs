@@ -89,14 +89,14 @@ pub(crate) fn start(args: FsyncArgs) -> Running {
 /// Measures each number of groups, prints the results, and writes the plot if one was requested.
 fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     args.plot.as_deref().map_or(Ok(()), check_new)?;
-    let counts: BTreeSet<u32> = args.groups.iter().copied().collect();
+    let group_counts: BTreeSet<u32> = args.groups.iter().copied().collect();
     let (disk_load, mut cpu_load) = (other_load::on_disk(&args.dir, stop)?, None);
-    let (bar, mut rows) = (progress_bar(counts.len()), Vec::new());
-    for groups in counts {
+    let (bar, mut rows) = (progress_bar(group_counts.len()), Vec::new());
+    for groups in group_counts {
         bar.set_message(format!("groups: {groups}"));
-        let before = CpuTimes::now();
+        let cpu_before = CpuTimes::now();
         rows.push(measure(args, groups, stop, &bar)?);
-        cpu_load = cpu_load.or(CpuTimes::now().load_since(before));
+        cpu_load = cpu_load.or(CpuTimes::now().load_since(cpu_before));
         bar.inc(1);
     }
     bar.finish_and_clear();
@@ -121,10 +121,10 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
 
 /// Returns the median time of a sync without concurrent syncs, in milliseconds.
 fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchError> {
-    let of = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
+    let median_ms = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
     match rows.iter().find(|row| row.groups == 1) {
-        Some(row) => Ok(of(row)),
-        None => Ok(of(&measure(args, 1, stop, &ProgressBar::hidden())?)),
+        Some(row) => Ok(median_ms(row)),
+        None => Ok(median_ms(&measure(args, 1, stop, &ProgressBar::hidden())?)),
     }
 }
 
@@ -135,7 +135,7 @@ fn measure(
     stop: &Stop,
     bar: &ProgressBar,
 ) -> Result<Row, BenchError> {
-    let work = WorkDir::create(&args.dir, MARGIN_BYTES, false)?;
+    let work_dir = WorkDir::create(&args.dir, MARGIN_BYTES, false)?;
     if !args.allow_tmpfs {
         check_disk(&args.dir)?;
     }
@@ -149,9 +149,9 @@ fn measure(
         seconds: args.seconds,
         compaction: Compaction::Steady,
     };
-    let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work, stop, bar)?;
-    let files = Files::create(work.path(), groups, args.payload)?;
-    let measurement = append::run(&files, &plan, stop, bar, work.path())?;
+    let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work_dir, stop, bar)?;
+    let files = Files::create(work_dir.path(), groups, args.payload)?;
+    let measurement = append::run(&files, &plan, stop, bar, work_dir.path())?;
     Ok(Row {
         groups,
         batched: Figures {

@@ -89,7 +89,7 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -
             clients.push(Client::connect(endpoint, &options).await?);
         }
         let prefix = format!("/multiraft-bench/kv-{:08x}", rand::random::<u32>());
-        let left = format!("the keys below {prefix}/");
+        let leftover_text = format!("the keys below {prefix}/");
         let load = Arc::new(Load {
             args,
             clients,
@@ -102,7 +102,9 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -
         }
         let mut signals = Signals::listen()?;
         let done = signals.run_to_end(&load.stop, load.report(format)).await;
-        signals.clean_up(done, &left, load.delete_keys()).await
+        signals
+            .clean_up(done, &leftover_text, load.delete_keys())
+            .await
     })
 }
 
@@ -163,16 +165,17 @@ impl Load {
     async fn measure(self: &Arc<Self>, call: Call, inflight: u32) -> Result<Row, Error> {
         let args = &self.args;
         let latency = Arc::new(Mutex::new(new_histogram()));
-        let work = |worker, end| Arc::clone(self).work(worker, call, end, Arc::clone(&latency));
-        let warm = Instant::now() + args.warmup;
-        self.run_workers(inflight, |worker| work(worker, warm))
+        let work =
+            |worker, end| Arc::clone(self).run_worker(worker, call, end, Arc::clone(&latency));
+        let warmup_end = Instant::now() + args.warmup;
+        self.run_workers(inflight, |worker| work(worker, warmup_end))
             .await?;
         latency.lock().reset();
 
-        let (before, began) = (Usage::of(&args.pids)?, Instant::now());
-        self.run_workers(inflight, |worker| work(worker, began + args.seconds))
+        let (usage_before, started_at) = (Usage::of(&args.pids)?, Instant::now());
+        self.run_workers(inflight, |worker| work(worker, started_at + args.seconds))
             .await?;
-        let (seconds, after) = (began.elapsed().as_secs_f64(), Usage::of(&args.pids)?);
+        let (seconds, usage_after) = (started_at.elapsed().as_secs_f64(), Usage::of(&args.pids)?);
         let latency = latency.lock();
         Ok(Row {
             call: ["put", "get"][call as usize],
@@ -180,12 +183,12 @@ impl Load {
             count: latency.len(),
             per_s: Figure(count_f64(latency.len()) / seconds),
             latency_us: Latency::of(&latency),
-            servers: (!args.pids.is_empty()).then(|| after.since(before, seconds)),
+            servers: (!args.pids.is_empty()).then(|| usage_after.since(usage_before, seconds)),
         })
     }
 
     /// Runs one worker until `end`. It rotates through the endpoints, so that its results do not depend on which node leads.
-    async fn work(
+    async fn run_worker(
         self: Arc<Self>,
         worker: u32,
         call: Call,
@@ -195,7 +198,7 @@ impl Load {
         let first = worker as usize % self.clients.len();
         for client in self.clients.iter().cycle().skip(first) {
             self.stop.check()?;
-            let (key, began) = (rand::random_range(0..self.args.keys), Instant::now());
+            let (key, started_at) = (rand::random_range(0..self.args.keys), Instant::now());
             match call {
                 Call::Put => self.put(client, key).await?,
                 // The key exists, as expected.
@@ -209,7 +212,7 @@ impl Load {
                 }
             }
             let now = Instant::now();
-            *latency.lock() += u64::try_from((now - began).as_nanos()).unwrap_or(u64::MAX);
+            *latency.lock() += u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
             if now >= end {
                 break;
             }

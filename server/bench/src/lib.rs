@@ -109,8 +109,10 @@ async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error>
         BenchCommand::Log(args) => args,
         BenchCommand::Groups(command) => return run_groups(command, issuer, signals).await,
     };
-    check(&args.workload)?;
-    signals.run_blocking(move |stop| work(&args, stop)).await
+    check_flags(&args.workload)?;
+    signals
+        .run_blocking(move |stop| run_log_benchmark(&args, stop))
+        .await
 }
 
 /// Runs a benchmark of groups. A single run happens in this process, and a sweep starts a child process for each run.
@@ -132,15 +134,15 @@ async fn run_groups(
         }
         args.inflight = LATENCY_CURVE.into();
     }
-    let is_one = args.groups.len() * args.inflight.len() == 1;
-    if is_one && args.html.is_some() {
+    let is_single_run = args.groups.len() * args.inflight.len() == 1;
+    if is_single_run && args.html.is_some() {
         let message = "--html needs several --groups or --inflight (1,10,100), or --latency-curve";
         return Err(Error::usage(message));
     }
     if let Some(path) = &args.html {
         check_new(path)?;
     }
-    if is_one {
+    if is_single_run {
         let limit = args.limit.unwrap_or(Duration::MAX);
         let interruption = async {
             let signal = tokio::time::timeout(limit, signals.next()).await;
@@ -192,7 +194,7 @@ fn check_new(path: &Path) -> Result<(), Error> {
 }
 
 /// Checks the constraints between flags that clap cannot express.
-fn check(workload: &LogWorkload) -> Result<(), Error> {
+fn check_flags(workload: &LogWorkload) -> Result<(), Error> {
     let refused = |message: &str| Err(Error::usage(message));
     let load = match workload {
         LogWorkload::Append(args) if args.sweep => {
@@ -240,7 +242,7 @@ impl OutputFormat {
 }
 
 /// Runs a benchmark of the log, and prints its report.
-fn work(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
+fn run_log_benchmark(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
     let format = OutputFormat::of_json_flag(args.json);
     match &args.workload {
         LogWorkload::Append(args) if args.sweep => append_sweep(args, format, stop),

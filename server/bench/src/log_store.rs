@@ -98,8 +98,8 @@ impl LogStore {
                 .log
                 .read(GroupId(group), Index(next), Index(last), max_bytes)?;
             for entry in blocks.iter().flat_map(Block::entries) {
-                let want = payload(group, next, self.payload_bytes);
-                wrong += u64::from(entry.index.0 != next || entry.payload != want);
+                let expected = payload(group, next, self.payload_bytes);
+                wrong += u64::from(entry.index.0 != next || entry.payload != expected);
                 next += 1;
             }
         }
@@ -113,14 +113,14 @@ impl LogStore {
         mut on_entries: impl FnMut(u64),
     ) -> Result<(), BenchError> {
         // A ticket is the sequence number of a batch.
-        let (mut ticket, mut waiting) = (0, 0);
+        let (mut ticket, mut unsynced_bytes) = (0, 0);
         for round in rounds {
             let writes = self.encode(&round);
             let count: u64 = round.iter().map(|append| append.count).sum();
-            waiting += count * u64::from(self.payload_bytes);
-            if waiting >= LOAD_WINDOW_BYTES {
+            unsynced_bytes += count * u64::from(self.payload_bytes);
+            if unsynced_bytes >= LOAD_WINDOW_BYTES {
                 self.log.append_durable(&writes)?;
-                waiting = 0;
+                unsynced_bytes = 0;
             } else {
                 ticket += 1;
                 self.log.append(WriteBatch {

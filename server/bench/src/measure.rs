@@ -28,7 +28,7 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn now(dir: &Path, syncs: u64) -> Self {
-        let (device_bytes, device_flushes) = device(dir);
+        let (device_bytes, device_flushes) = device_counters(dir);
         Self {
             cpu_s: cpu_s(),
             write_bytes: proc_number("/proc/self/io", "write_bytes:"),
@@ -72,14 +72,14 @@ pub(super) fn number_after(text: &str, name: &str) -> u64 {
 }
 
 /// Returns the written bytes and the flushes of the block device that holds `dir`, or zeros if there is no such device.
-fn device(dir: &Path) -> (u64, u64) {
+fn device_counters(dir: &Path) -> (u64, u64) {
     const SECTOR_BYTES: u64 = 512;
-    let Ok(found) = std::fs::metadata(dir) else {
+    let Ok(metadata) = std::fs::metadata(dir) else {
         return (0, 0);
     };
     let (major, minor) = (
-        rustix::fs::major(found.dev()),
-        rustix::fs::minor(found.dev()),
+        rustix::fs::major(metadata.dev()),
+        rustix::fs::minor(metadata.dev()),
     );
     let path = format!("/sys/dev/block/{major}:{minor}/stat");
     let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -96,9 +96,9 @@ pub(super) fn disk_usage(dir: &Path) -> (u64, u64) {
     const BLOCK_BYTES: u64 = 512;
     let (mut allocated, mut apparent) = (0, 0);
     for_each_file(dir, &mut |path| {
-        if let Ok(found) = std::fs::symlink_metadata(path) {
-            allocated += found.blocks() * BLOCK_BYTES;
-            apparent += found.len();
+        if let Ok(metadata) = std::fs::symlink_metadata(path) {
+            allocated += metadata.blocks() * BLOCK_BYTES;
+            apparent += metadata.len();
         }
     });
     (allocated, apparent)
@@ -174,11 +174,11 @@ pub struct Latency {
 impl Latency {
     /// Summarises a histogram of nanoseconds.
     pub(super) fn of(histogram: &Histogram<u64>) -> Self {
-        let at = |quantile| Figure(count_f64(histogram.value_at_quantile(quantile)) / 1e3);
+        let micros_at = |quantile| Figure(count_f64(histogram.value_at_quantile(quantile)) / 1e3);
         Self {
-            p50: at(0.5),
-            p99: at(0.99),
-            p999: at(0.999),
+            p50: micros_at(0.5),
+            p99: micros_at(0.99),
+            p999: micros_at(0.999),
             max: Figure(count_f64(histogram.max()) / 1e3),
             mean: Figure(histogram.mean() / 1e3),
         }

@@ -39,7 +39,7 @@ pub(super) struct Curve {
 pub(super) struct Axis(pub(super) &'static str);
 
 /// Renders an HTML page with the given charts, the table as preformatted text, and the data.
-pub(super) fn figures(
+pub(super) fn html_page(
     title: &str,
     axis: Axis,
     charts: Vec<(&str, Vec<Curve>)>,
@@ -171,8 +171,8 @@ fn draw(
     curves: &[Curve],
 ) -> Result<(), Box<dyn std::error::Error>> {
     let points = || curves.iter().flat_map(|curve| &curve.points);
-    let (lowest, highest) = range(points().map(|point| point.1));
-    let (fewest, most) = range(points().map(|point| point.0));
+    let (min_y, max_y) = axis_range(points().map(|point| point.1));
+    let (min_x, max_x) = axis_range(points().map(|point| point.0));
     area.fill(&WHITE)?;
     let mut chart = ChartBuilder::on(area)
         .caption(title, ("sans-serif", 20))
@@ -181,9 +181,9 @@ fn draw(
         .x_label_area_size(40)
         .y_label_area_size(80)
         .build_cartesian_2d(
-            (fewest..most).log_scale().base(2.0),
+            (min_x..max_x).log_scale().base(2.0),
             // The factor leaves a margin above and below the curves.
-            (lowest / 1.2..highest * 1.2).log_scale(),
+            (min_y / 1.2..max_y * 1.2).log_scale(),
         )?;
     let font = ("sans-serif", LABEL_PIXELS);
     chart
@@ -222,7 +222,7 @@ fn tick_label(figure: f64) -> String {
 }
 
 /// Returns the range of an axis for these values. The upper end is at least twice the lower end.
-fn range(figures: impl Iterator<Item = f64>) -> (f64, f64) {
+fn axis_range(figures: impl Iterator<Item = f64>) -> (f64, f64) {
     let (low, high) = figures.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), figure| {
         (low.min(figure), high.max(figure))
     });

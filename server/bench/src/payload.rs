@@ -18,8 +18,8 @@ pub(super) fn payload(group: u32, index: u64, bytes: u32) -> Bytes {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
         .wrapping_add(index.wrapping_mul(0xc2b2_ae3d_27d4_eb4f));
     hash ^= hash >> 29;
-    let places = (POOL_BYTES - bytes) as u64;
-    let start = usize::try_from(hash % places).expect("within the pool");
+    let offsets = (POOL_BYTES - bytes) as u64;
+    let start = usize::try_from(hash % offsets).expect("within the pool");
     Bytes::from_static(&POOL[start..start + bytes])
 }
 

@@ -14,25 +14,28 @@ const CHART_DOTS: (u32, u32) = (140, 60);
 
 /// Renders the table and both charts.
 pub(super) fn text(sweep: &Sweep) -> String {
-    let part = |title: &str, figure: fn(&AppendReport) -> f64| {
-        let order = order(sweep, figure);
-        format!("{title} over writers{order}\n{}", chart(sweep, figure))
+    let titled_chart = |title: &str, figure: fn(&AppendReport) -> f64| {
+        let legend = legend(sweep, figure);
+        format!("{title} over writers{legend}\n{}", chart(sweep, figure))
     };
     format!(
         "{}\n\n{}\n{}",
         table(sweep),
-        part("appends/s", |cell| cell.appends_per_s.0),
-        part("appends for each fsync", |cell| cell.appends_per_fsync.0),
+        titled_chart("appends/s", |cell| cell.appends_per_s.0),
+        titled_chart("appends for each fsync", |cell| cell.appends_per_fsync.0),
     )
 }
 
 /// Returns a legend that lists the curves from top to bottom. It is empty if there is only one curve.
-fn order(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
+fn legend(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     let groups = sweep.groups().into_iter();
-    let ends = groups.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
-    let mut ends: Vec<(f64, u32)> = ends.collect();
-    ends.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let names: Vec<String> = ends.iter().map(|(_, groups)| groups.to_string()).collect();
+    let last_values = groups.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
+    let mut last_values: Vec<(f64, u32)> = last_values.collect();
+    last_values.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let names: Vec<String> = last_values
+        .iter()
+        .map(|(_, groups)| groups.to_string())
+        .collect();
     match &names[..] {
         [] | [_] => String::new(),
         names => format!(
@@ -100,12 +103,13 @@ pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
     let dots = |curve: &Vec<(f64, f64)>| {
         curve
             .iter()
-            .map(|(x, y)| (narrow(x.log2()), narrow(*y)))
+            .map(|(x, y)| (to_f32(x.log2()), to_f32(*y)))
             .collect()
     };
     let curves: Vec<Vec<(f32, f32)>> = curves.iter().map(dots).collect();
-    let places = || curves.iter().flatten().map(|point| point.0);
-    let (Some(first), Some(last)) = (places().reduce(f32::min), places().reduce(f32::max)) else {
+    let x_values = || curves.iter().flatten().map(|point| point.0);
+    let (Some(first), Some(last)) = (x_values().reduce(f32::min), x_values().reduce(f32::max))
+    else {
         return String::new();
     };
     if first >= last {
@@ -134,6 +138,6 @@ pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "dots need no more figures")]
-fn narrow(figure: f64) -> f32 {
+fn to_f32(figure: f64) -> f32 {
     figure as f32
 }

@@ -30,9 +30,8 @@ const SCAN_BYTES: usize = 1 << 20;
 #[derive(Default)]
 struct Pending {
     buffer: Vec<u8>,
-    /// The number of buffers that the flusher has taken. Each buffer is one batch, and the current one gets the number `epoch +
-    /// 1`.
-    epoch: u64,
+    /// The number of buffers that the flusher has taken. Each buffer is one batch, and the current one gets the next number.
+    batch_number: u64,
 }
 
 /// The state that the writers share with the flusher.
@@ -43,13 +42,13 @@ struct Shared {
     /// The number of the last durable batch.
     durable: AtomicU64,
     /// The futex words for even and odd batches. With two words, a completed batch does not wake the writers of the next one.
-    done: [AtomicU32; 2],
+    batch_done: [AtomicU32; 2],
     /// The futex word on which the flusher sleeps. It is 1 when the buffer may have records.
-    work: AtomicU32,
+    has_work: AtomicU32,
     syncs: SyncCounter,
-    failed: Mutex<Option<BenchError>>,
+    failure: Mutex<Option<BenchError>>,
     /// Tells the flusher to exit.
-    end: Stop,
+    flusher_exit: Stop,
     /// The stop flag of the whole benchmark.
     stop: Stop,
 }
@@ -84,11 +83,11 @@ impl Raw {
             file_bytes,
             pending: Mutex::default(),
             durable: AtomicU64::new(0),
-            done: Default::default(),
-            work: AtomicU32::new(0),
+            batch_done: Default::default(),
+            has_work: AtomicU32::new(0),
             syncs: SyncCounter::default(),
-            failed: Mutex::new(None),
-            end: Stop::default(),
+            failure: Mutex::new(None),
+            flusher_exit: Stop::default(),
             stop: stop.clone(),
         });
         shared.syncs.count();
@@ -96,9 +95,9 @@ impl Raw {
             let shared = Arc::clone(&shared);
             std::thread::spawn(move || {
                 if let Err(error) = shared.flush_until_end() {
-                    *shared.failed.lock() = Some(error);
+                    *shared.failure.lock() = Some(error);
                     shared.stop.set();
-                    shared.done.iter().for_each(increment_and_wake);
+                    shared.batch_done.iter().for_each(increment_and_wake);
                 }
             })
         };
@@ -112,7 +111,7 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        self.shared.end.set();
+        self.shared.flusher_exit.set();
         self.shared.wake_flusher();
         if let Some(flusher) = self.flusher.take()
             && flusher.join().is_err()
@@ -126,18 +125,18 @@ impl Shared {
     fn flush_until_end(&self) -> Result<(), BenchError> {
         let (mut buffer, mut position) = (Vec::new(), 0);
         loop {
-            self.work.store(0, Ordering::SeqCst);
-            let epoch = {
+            self.has_work.store(0, Ordering::SeqCst);
+            let batch_number = {
                 let mut pending = self.pending.lock();
                 std::mem::swap(&mut buffer, &mut pending.buffer);
-                pending.epoch += u64::from(!buffer.is_empty());
-                pending.epoch
+                pending.batch_number += u64::from(!buffer.is_empty());
+                pending.batch_number
             };
             if buffer.is_empty() {
-                if self.end.check().is_err() {
+                if self.flusher_exit.check().is_err() {
                     return Ok(());
                 }
-                wait(&self.work, 0);
+                wait(&self.has_work, 0);
                 continue;
             }
             if position + buffer.len() as u64 > self.file_bytes {
@@ -150,31 +149,31 @@ impl Shared {
             synced.map_err(BenchError::io("syncing the raw file"))?;
             position += buffer.len() as u64;
             buffer.clear();
-            self.durable.store(epoch, Ordering::SeqCst);
-            increment_and_wake(self.done(epoch));
+            self.durable.store(batch_number, Ordering::SeqCst);
+            increment_and_wake(self.batch_done(batch_number));
         }
     }
 
     /// Wakes the flusher. Only the first writer of a batch makes the system call.
     fn wake_flusher(&self) {
-        if self.work.swap(1, Ordering::SeqCst) == 0 {
-            wake_all(&raw const self.work);
+        if self.has_work.swap(1, Ordering::SeqCst) == 0 {
+            wake_all(&raw const self.has_work);
         }
     }
 
-    fn done(&self, epoch: u64) -> &AtomicU32 {
-        &self.done[usize::from(!epoch.is_multiple_of(2))]
+    fn batch_done(&self, batch_number: u64) -> &AtomicU32 {
+        &self.batch_done[usize::from(!batch_number.is_multiple_of(2))]
     }
 
     /// Waits until the batch with this number is durable.
-    fn wait(&self, epoch: u64) -> Result<(), BenchError> {
+    fn wait(&self, batch_number: u64) -> Result<(), BenchError> {
         loop {
-            let seen = self.done(epoch).load(Ordering::SeqCst);
-            if self.durable.load(Ordering::SeqCst) >= epoch {
+            let seen = self.batch_done(batch_number).load(Ordering::SeqCst);
+            if self.durable.load(Ordering::SeqCst) >= batch_number {
                 return Ok(());
             }
             self.stop.check()?;
-            wait(self.done(epoch), seen);
+            wait(self.batch_done(batch_number), seen);
         }
     }
 }
@@ -192,7 +191,7 @@ impl Store for Raw {
     }
 
     fn check(&self) -> Result<(), BenchError> {
-        self.shared.failed.lock().take().map_or(Ok(()), Err)
+        self.shared.failure.lock().take().map_or(Ok(()), Err)
     }
 }
 
@@ -208,13 +207,13 @@ impl Writer for RawWriter<'_> {
             encode(&mut self.record, append, self.raw.payload_bytes);
         }
         let shared = &self.raw.shared;
-        let epoch = {
+        let batch_number = {
             let mut pending = shared.pending.lock();
             pending.buffer.extend_from_slice(&self.record);
-            pending.epoch + 1
+            pending.batch_number + 1
         };
         shared.wake_flusher();
-        shared.wait(epoch)
+        shared.wait(batch_number)
     }
 }
 
@@ -291,7 +290,8 @@ pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(entries),
             Err(error) => return Err(BenchError::file("reading", path)(error)),
         }
-        let number = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|nth| header[at + nth]));
+        let number =
+            |offset: usize| u32::from_le_bytes([0, 1, 2, 3].map(|nth| header[offset + nth]));
         body.resize(number(4) as usize, 0);
         let read = file.read_exact(&mut body);
         read.map_err(BenchError::file("reading", path))?;

@@ -81,18 +81,18 @@ impl Signals {
     }
 
     /// Runs `removal`, which deletes the benchmark's data from the servers. If it fails, a warning describes that data with the
-    /// text in `left`.
+    /// text in `leftover_text`.
     ///
     /// An error in `done`, the benchmark's own result, takes precedence over an error of the removal.
     pub(super) async fn clean_up(
         &mut self,
         done: Result<(), Error>,
-        left: &str,
+        leftover_text: &str,
         removal: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
         let removed = self.run(removal).await;
         if let Err(error) = &removed {
-            eprintln!("warning: {left} may remain: {error}");
+            eprintln!("warning: {leftover_text} may remain: {error}");
         }
         done.and(removed)
     }
@@ -103,8 +103,8 @@ impl Signals {
         work: impl FnOnce(&Stop) -> T + Send + 'static,
     ) -> T {
         let stop = Stop::default();
-        let seen = stop.clone();
-        let work = tokio::task::spawn_blocking(move || work(&seen));
+        let stop_for_work = stop.clone();
+        let work = tokio::task::spawn_blocking(move || work(&stop_for_work));
         let done = self.run_to_end(&stop, work).await;
         done.expect("a benchmark does not panic")
     }

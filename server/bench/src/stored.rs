@@ -27,11 +27,11 @@ const RAW: &str = "raw.log";
 /// Upper bound for the bytes that an entry occupies in addition to its payload. It is reached if each entry is appended alone.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// The compaction keeps each group's newest entries: their total number divided by this value.
-const KEPT_SHARE: u64 = 10;
+const KEPT_DIVISOR: u64 = 10;
 /// Space reclamation counts as finished once the file sizes have not changed for this long.
-const SETTLED: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Upper bound for the wait until space reclamation has finished.
-const SETTLE_LIMIT: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Returns the index that a group's last entry has after the load.
@@ -72,12 +72,12 @@ fn payload_bytes(args: &LoadArgs) -> f64 {
 
 /// Writes all entries durably, and prints the elapsed seconds.
 pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> {
-    let own;
+    let new_dir;
     let dir = if let Some(dir) = &args.into {
         dir
     } else {
-        own = WorkDir::create(&args.place.dir, needed_bytes(&args.load), true)?;
-        own.path()
+        new_dir = WorkDir::create(&args.place.dir, needed_bytes(&args.load), true)?;
+        new_dir.path()
     };
     let started = Instant::now();
     let bar = ProgressBar::new(args.load.entries);
@@ -131,16 +131,19 @@ pub(super) fn run_child(
 ) -> Result<String, BenchError> {
     let child = command.stdout(Stdio::piped()).spawn();
     let mut child = child.map_err(BenchError::io(what))?;
-    let waiting = BenchError::io("waiting for a child");
+    let wait_error = BenchError::io("waiting for a child");
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
             // The child is still running.
             Ok(None) => {}
-            Err(error) => return Err(waiting(error)),
+            Err(error) => return Err(wait_error(error)),
         }
         if let Err(stopped) = stop.check() {
-            child.kill().and_then(|()| child.wait()).map_err(waiting)?;
+            child
+                .kill()
+                .and_then(|()| child.wait())
+                .map_err(wait_error)?;
             return Err(stopped);
         }
         std::thread::sleep(POLL);
@@ -151,12 +154,12 @@ pub(super) fn run_child(
     }
     let mut output = String::new();
     if let Some(mut stdout) = child.stdout.take() {
-        std::io::Read::read_to_string(&mut stdout, &mut output).map_err(waiting)?;
+        std::io::Read::read_to_string(&mut stdout, &mut output).map_err(wait_error)?;
     }
     Ok(output)
 }
 
-fn fields(args: &LoadArgs, bench: &'static str, is_cold: bool, load_s: f64) -> LoadFields {
+fn load_fields(args: &LoadArgs, bench: &'static str, is_cold: bool, load_s: f64) -> LoadFields {
     LoadFields {
         bench,
         backend: super::report::BACKEND,
@@ -183,7 +186,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     }
     let log = work.path().join(LOG);
     let (allocated, apparent) = disk_usage(&log);
-    let before = Counters::now(work.path(), 0);
+    let start_counters = Counters::now(work.path(), 0);
     let started = Instant::now();
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let bounds = store.stored_bounds();
@@ -193,12 +196,12 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     });
     let groups_wrong = wrong.count() as u64;
     let seconds = started.elapsed().as_secs_f64();
-    let spent = Counters::now(work.path(), 0).since(&before);
+    let spent = Counters::now(work.path(), 0).since(&start_counters);
     let max_rss_mib = max_rss_mib();
     store.close();
     let raw = (!args.no_raw).then(|| recover_raw(load, &work, seconds));
     Ok(RecoverReport {
-        load: fields(load, "recover", args.cold, load_s),
+        load: load_fields(load, "recover", args.cold, load_s),
         crash: args.crash,
         recovery_s: Figure(seconds),
         mib_per_s: Figure(payload_bytes(load) / seconds / MIB),
@@ -235,7 +238,7 @@ fn recover_raw(args: &LoadArgs, work: &WorkDir, log_s: f64) -> Result<RawRecover
 
 /// The counts of the reader threads: groups read, entries read, and entries with wrong content.
 #[derive(Default)]
-struct Read {
+struct ReadCounts {
     groups: u64,
     entries: u64,
     wrong: u64,
@@ -255,17 +258,17 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
         load.payload,
         stop,
     )?;
-    let before = Counters::now(work.path(), 0);
+    let start_counters = Counters::now(work.path(), 0);
     let started = Instant::now();
-    let is_over = AtomicBool::new(false);
+    let has_ended = AtomicBool::new(false);
     let sum = std::thread::scope(|scope| {
-        let (store, is_over) = (&store, &is_over);
+        let (store, has_ended) = (&store, &has_ended);
         let threads: Vec<_> = (0..args.readers)
-            .map(|number| scope.spawn(move || read_until(store, args, number, is_over)))
+            .map(|number| scope.spawn(move || read_until(store, args, number, has_ended)))
             .collect();
         let slept = stop.sleep_until(started + args.seconds, || Ok(()));
-        is_over.store(true, Ordering::Relaxed);
-        let mut sum = Read::default();
+        has_ended.store(true, Ordering::Relaxed);
+        let mut sum = ReadCounts::default();
         for thread in threads {
             let read = thread.join().expect("a thread that reads does not panic")?;
             sum.groups += read.groups;
@@ -275,11 +278,11 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
         slept.map(|()| sum)
     })?;
     let seconds = started.elapsed().as_secs_f64();
-    let spent = Counters::now(work.path(), 0).since(&before);
+    let spent = Counters::now(work.path(), 0).since(&start_counters);
     store.close();
     let entries = count_f64(sum.entries);
     Ok(ReadReport {
-        load: fields(load, "read", args.cold, load_s),
+        load: load_fields(load, "read", args.cold, load_s),
         readers: args.readers,
         groups_read: sum.groups,
         entries_read: sum.entries,
@@ -296,12 +299,12 @@ fn read_until(
     store: &LogStore,
     args: &ReadBenchArgs,
     number: u32,
-    is_over: &AtomicBool,
-) -> Result<Read, BenchError> {
+    has_ended: &AtomicBool,
+) -> Result<ReadCounts, BenchError> {
     let mut rng = SmallRng::seed_from_u64(number.into());
-    let mut read = Read::default();
+    let mut read = ReadCounts::default();
     let max_bytes = usize::try_from(args.read_mib << 20).unwrap_or(usize::MAX);
-    while !is_over.load(Ordering::Relaxed) {
+    while !has_ended.load(Ordering::Relaxed) {
         let group = rng.random_range(1..=args.load.groups);
         let last = expected_last(&args.load, group);
         read.wrong += store.read_checked(group, (1, last), max_bytes)?;
@@ -319,42 +322,44 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let log = work.path().join(LOG);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let before_files = disk_usage(&log);
-    let before = Counters::now(work.path(), store.syncs());
+    let start_counters = Counters::now(work.path(), store.syncs());
     let started = Instant::now();
     // Returns the first and last index that a group keeps.
-    let kept = |group: u32| {
+    let kept_range = |group: u32| {
         let last = expected_last(load, group);
-        (last - (last / KEPT_SHARE).max(1) + 1, last)
+        (last - (last / KEPT_DIVISOR).max(1) + 1, last)
     };
     let compact_to: Vec<_> = (1..=load.groups)
-        .map(|group| (group, kept(group).0 - 1))
+        .map(|group| (group, kept_range(group).0 - 1))
         .collect();
     store.compact(&compact_to)?;
     let truncate_s = started.elapsed().as_secs_f64();
     let mut compact_s = truncate_s;
-    let (mut after_files, mut still) = (disk_usage(&log), Instant::now());
-    let limit = Instant::now() + SETTLE_LIMIT;
-    while still.elapsed() < SETTLED && Instant::now() < limit {
+    let (mut after_files, mut unchanged_since) = (disk_usage(&log), Instant::now());
+    let limit = Instant::now() + SETTLE_TIMEOUT;
+    while unchanged_since.elapsed() < SETTLE_TIME && Instant::now() < limit {
         stop.sleep_until(Instant::now() + POLL, || store.check())?;
         let now = disk_usage(&log);
         if now != after_files {
-            (after_files, still) = (now, Instant::now());
+            (after_files, unchanged_since) = (now, Instant::now());
             compact_s = started.elapsed().as_secs_f64();
         } else if store.is_too_large() {
-            still = Instant::now(); // moving live entries into a preallocated segment changes no file's size
+            unchanged_since = Instant::now(); // moving live entries into a preallocated segment changes no file's size
         }
     }
-    let spent = Counters::now(work.path(), store.syncs()).since(&before);
+    let spent = Counters::now(work.path(), store.syncs()).since(&start_counters);
     let wrong = (1..=load.groups).filter(|group| {
-        let (first, last) = kept(*group);
+        let (first, last) = kept_range(*group);
         !store.has_bounds(*group, first, last)
     });
     let groups_wrong = wrong.count() as u64;
-    let live: u64 = (1..=load.groups).map(|g| kept(g).1 - kept(g).0 + 1).sum();
+    let live: u64 = (1..=load.groups)
+        .map(|g| kept_range(g).1 - kept_range(g).0 + 1)
+        .sum();
     let max_rss_mib = max_rss_mib();
     store.close();
     Ok(CompactReport {
-        load: fields(load, "compact", false, load_s),
+        load: load_fields(load, "compact", false, load_s),
         compact_s: Figure(compact_s),
         truncate_s: Figure(truncate_s),
         reclaim_s: Figure(compact_s - truncate_s),

@@ -38,8 +38,11 @@ impl Sweep {
 ///
 /// Each group belongs to one thread, so a combination is skipped if it has fewer than `--depth` groups for each thread.
 pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
-    let rising = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<_>>();
-    let (groups, writers) = (rising(&args.sweep_groups), rising(&args.sweep_writers));
+    let ascending = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<_>>();
+    let (groups, writers) = (
+        ascending(&args.sweep_groups),
+        ascending(&args.sweep_writers),
+    );
     let all = groups
         .iter()
         .flat_map(|groups| writers.iter().map(move |writers| (*groups, *writers)));

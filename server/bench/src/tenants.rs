@@ -36,7 +36,7 @@ mod watch;
 /// The command's name in error messages.
 const WHAT: &str = "bench tenants";
 /// Upper bound for the tenants that are set up concurrently.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_SETUPS: usize = 8;
 /// How long the benchmark waits for outstanding watch events after the load has ended.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,23 +62,27 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
             Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
         };
         if let Some(groups) = existing {
-            return publish(&args, &groups, &options, format).await;
+            return measure_and_print(&args, &groups, &options, format).await;
         }
         let mut scratch = Scratch::connect(&options).await?;
         let mut signals = Signals::listen()?;
         let done = async {
             // A signal does not cancel the creation, because a cancelled request could take effect after the final deletion.
             let groups = scratch.create(args.tenants).await?;
-            signals.run(publish(&args, &groups, &options, format)).await
+            signals
+                .run(measure_and_print(&args, &groups, &options, format))
+                .await
         };
         let done = done.await;
-        let left = format!("the groups {}*", scratch.prefix);
-        signals.clean_up(done, &left, scratch.delete()).await
+        let leftover_text = format!("the groups {}*", scratch.prefix);
+        signals
+            .clean_up(done, &leftover_text, scratch.delete())
+            .await
     })
 }
 
 /// Runs the measurement or the search for the capacity, and prints its report.
-async fn publish(
+async fn measure_and_print(
     args: &Arc<TenantsArgs>,
     groups: &[u32],
     options: &Options,
@@ -109,7 +113,10 @@ async fn measure(
     let mut numbers = 0..count;
     let mut starting = JoinSet::new();
     loop {
-        for number in numbers.by_ref().take(AT_ONCE - starting.len()) {
+        for number in numbers
+            .by_ref()
+            .take(MAX_CONCURRENT_SETUPS - starting.len())
+        {
             starting.spawn(Tenant::start(
                 number,
                 groups.get(number as usize).copied(),
@@ -128,11 +135,11 @@ async fn measure(
     }
     bar.finish_and_clear();
 
-    let logs = LogCounters::read(options).await;
+    let counters_before = LogCounters::read(options).await;
     let begin = Instant::now();
-    let from = begin + Duration::from_secs(args.warmup);
-    let end = from + Duration::from_secs(args.seconds);
-    tally.measure_from(from);
+    let measurement_start = begin + Duration::from_secs(args.warmup);
+    let end = measurement_start + Duration::from_secs(args.seconds);
+    tally.measure_from(measurement_start);
     let mut loops = JoinSet::new();
     for tenant in &tenants {
         for call in Call::ALL {
@@ -140,24 +147,27 @@ async fn measure(
         }
     }
     let bar = progress("running", args.warmup + args.seconds);
-    let mut before = Usage::default();
+    let mut usage_before = Usage::default();
     for second in 0..=args.warmup + args.seconds {
         sleep_until(begin + Duration::from_secs(second)).await;
         bar.set_position(second);
         if second == args.warmup {
-            before = Usage::of(&args.pids)?;
+            usage_before = Usage::of(&args.pids)?;
         }
     }
-    let after = Usage::of(&args.pids)?;
+    let usage_after = Usage::of(&args.pids)?;
     loops.join_all().await;
-    let missing = || tenants.iter().map(|tenant| tenant.unseen_writes()).sum();
-    while missing() > 0 && end.elapsed() < EVENT_TIMEOUT {
+    let missing_events = || tenants.iter().map(|tenant| tenant.unseen_writes()).sum();
+    while missing_events() > 0 && end.elapsed() < EVENT_TIMEOUT {
         sleep(Duration::from_millis(50)).await;
     }
     bar.finish_and_clear();
-    let servers = (!args.pids.is_empty()).then(|| after.since(before, count_f64(args.seconds)));
-    let batching = LogCounters::read(options).await.entries_per_fsync(&logs);
-    Ok(tally.report(count, args.seconds, missing(), servers, batching))
+    let servers =
+        (!args.pids.is_empty()).then(|| usage_after.since(usage_before, count_f64(args.seconds)));
+    let batching = LogCounters::read(options)
+        .await
+        .entries_per_fsync(&counters_before);
+    Ok(tally.report(count, args.seconds, missing_events(), servers, batching))
 }
 
 fn progress(message: &'static str, length: u64) -> ProgressBar {

@@ -56,7 +56,7 @@ impl Usage {
     }
 
     pub fn since(self, before: Self, seconds: f64) -> Servers {
-        let rate = |now: u64, then: u64| count_f64(now.saturating_sub(then)) / seconds;
+        let rate = |now: u64, earlier: u64| count_f64(now.saturating_sub(earlier)) / seconds;
         Servers {
             cores: Figure(rate(self.cpu_ticks, before.cpu_ticks) / TICKS_PER_SECOND),
             written_mib_per_s: Figure(

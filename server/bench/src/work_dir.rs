@@ -20,7 +20,7 @@ pub(super) const MARGIN_BYTES: u64 = 768 << 20;
 const TMPFS: i64 = 0x0102_1994;
 
 /// The number of attempts to remove a directory in which another thread still creates files.
-const REMOVALS: u32 = 50;
+const MAX_REMOVAL_ATTEMPTS: u32 = 50;
 const REMOVAL_PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A benchmark's directory. Dropping the value removes the directory, unless `keep` is set.
@@ -35,7 +35,7 @@ impl WorkDir {
     pub(super) fn create(dir: &Path, needed_bytes: u64, keep: bool) -> Result<Self, BenchError> {
         match std::fs::metadata(dir) {
             // This is the only acceptable case.
-            Ok(found) if found.is_dir() => {}
+            Ok(metadata) if metadata.is_dir() => {}
             Ok(_) => return Err(BenchError::NotADirectory { dir: dir.into() }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(BenchError::NoDirectory { dir: dir.into() });
@@ -45,8 +45,8 @@ impl WorkDir {
         check_free_space(dir, needed_bytes)?;
         let name = format!("multiraft-bench-{:08x}", rand::random::<u32>());
         let path = dir.join(name);
-        let made = DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(BenchError::file("creating", &path))?;
+        let created = DirBuilder::new().mode(0o700).create(&path);
+        created.map_err(BenchError::file("creating", &path))?;
         Ok(Self { path, keep })
     }
 
@@ -62,7 +62,7 @@ impl Drop for WorkDir {
             return;
         }
         // The removal is retried, because an interrupted thread may still be closing its files.
-        for _ in 0..REMOVALS {
+        for _ in 0..MAX_REMOVAL_ATTEMPTS {
             match std::fs::remove_dir_all(&self.path) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
                     std::thread::sleep(REMOVAL_PAUSE);
@@ -80,8 +80,12 @@ impl Drop for WorkDir {
 
 /// Fails if `dir` is on an in-memory file system.
 pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
-    let found = rustix::fs::statfs(dir).map_err(io::Error::from);
-    if found.map_err(BenchError::file("looking at", dir))?.f_type == TMPFS {
+    let metadata = rustix::fs::statfs(dir).map_err(io::Error::from);
+    if metadata
+        .map_err(BenchError::file("looking at", dir))?
+        .f_type
+        == TMPFS
+    {
         return Err(BenchError::InMemory { dir: dir.into() });
     }
     Ok(())

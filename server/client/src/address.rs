@@ -69,10 +69,10 @@ fn checked_host(host: &str) -> Result<String, String> {
     let host = inner.unwrap_or(host);
     // An IPv6 address may end with a zone id, as in `fe80::1%eth0`.
     let without_zone = host.split_once('%').map_or(host, |(address, _)| address);
-    let is_name = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_host_name_char = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     if host.is_empty() {
         Err("the host is missing".to_owned())
-    } else if without_zone.parse::<IpAddr>().is_ok() || host.chars().all(is_name) {
+    } else if without_zone.parse::<IpAddr>().is_ok() || host.chars().all(is_host_name_char) {
         Ok(host.to_owned())
     } else {
         Err(format!("`{host}` is neither a host name nor an IP address"))

@@ -24,7 +24,7 @@ use tonic::service::interceptor::{InterceptedService, Interceptor};
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::cluster::replica_behind;
+use crate::cluster::find_replica_via;
 use crate::status_message::is_timer_expired;
 use crate::text::escape;
 use crate::tls::ClientTls;
@@ -43,7 +43,7 @@ pub const NOT_ENROLLED: &str = "multiraft-not-enrolled";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default timeout for long-running calls. It exceeds the node's own limit of a minute, so that the node's more specific
 /// error arrives first.
-const WORK_TIMEOUT: Duration = Duration::from_secs(70);
+const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(70);
 /// The interval between HTTP/2 keep-alive pings while a call is in flight.
 const PING_PERIOD: Duration = Duration::from_secs(10);
 /// The timeout of a keep-alive ping. It is long because the response queues behind all data that is already in flight.
@@ -80,7 +80,7 @@ pub struct Client {
     bearer: Bearer,
     endpoint: String,
     /// The value of `--timeout`, if it was given.
-    chosen_timeout: Option<Duration>,
+    explicit_timeout: Option<Duration>,
     timeout: Duration,
     /// The etcd auth token from [`Self::log_in`], which identifies the user to a group.
     token: Option<MetadataValue<Ascii>>,
@@ -89,7 +89,7 @@ pub struct Client {
 impl Client {
     /// Connects to the node at `endpoint`.
     pub async fn connect(endpoint: &str, options: &Options) -> Result<Self, Error> {
-        let usage = || Error::Usage {
+        let usage_error = || Error::Usage {
             message: format!("--endpoint {endpoint}: write HOST:PORT, as in 127.0.0.1:8080"),
         };
         let uri = if endpoint.contains("://") {
@@ -102,9 +102,9 @@ impl Client {
             };
             format!("{scheme}://{endpoint}")
         };
-        let uri: Uri = uri.parse().map_err(|_| usage())?;
+        let uri: Uri = uri.parse().map_err(|_| usage_error())?;
         if uri.port().is_none() {
-            return Err(usage());
+            return Err(usage_error());
         }
         let has_tls = uri.scheme_str() == Some("https");
         let mut target = Endpoint::from(uri);
@@ -139,7 +139,7 @@ impl Client {
                     node: None,
                 },
                 endpoint,
-                chosen_timeout: options.timeout,
+                explicit_timeout: options.timeout,
                 timeout,
                 token: None,
             }),
@@ -266,7 +266,7 @@ impl Client {
         match self.replica_id(group).await {
             Ok(group_id) => Ok((self.clone(), group_id)),
             Err(failure) if matches!(failure.code(), Some(Code::NotFound | Code::Unavailable)) => {
-                replica_behind(self, group).await.unwrap_or(Err(failure))
+                find_replica_via(self, group).await.unwrap_or(Err(failure))
             }
             Err(failure) => Err(failure),
         }
@@ -287,7 +287,7 @@ impl Client {
     /// Switches to the longer timeout for calls on which a node may work for up to a minute. An explicit timeout is kept.
     #[must_use]
     pub fn for_work(mut self) -> Self {
-        self.timeout = self.chosen_timeout.unwrap_or(WORK_TIMEOUT);
+        self.timeout = self.explicit_timeout.unwrap_or(LONG_CALL_TIMEOUT);
         self
     }
 
@@ -417,9 +417,9 @@ impl Client {
     pub async fn group_id_or_left(&self, group: &GroupRef) -> Result<u32, Error> {
         let found = self.group_id(group).await;
         if let Err(Error::Status { status, .. }) = &found
-            && let Some(left) = group_of(status)
+            && let Some(group_id) = left_group_id(status)
         {
-            return Ok(left);
+            return Ok(group_id);
         }
         found
     }
@@ -469,7 +469,7 @@ impl Client {
 }
 
 /// Returns the id that a node attaches to its error when it is asked by name for a group that it has left.
-fn group_of(refusal: &Status) -> Option<u32> {
+fn left_group_id(refusal: &Status) -> Option<u32> {
     let id = refusal.metadata().get(GROUP_METADATA)?;
     id.to_str().ok()?.parse().ok()
 }

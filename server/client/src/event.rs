@@ -8,7 +8,7 @@ use crate::text::escape;
 
 /// The timestamps of the years 1 to 9999, in seconds. The very first second is excluded, because some writers use it for an
 /// unknown time.
-const KNOWN_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_799..=253_402_300_799;
+const VALID_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_799..=253_402_300_799;
 
 /// The category of an event, for an operator who watches a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,24 +98,34 @@ fn name_of(kind: &Kind) -> &'static str {
 
 fn describe_kind(kind: &Kind) -> (Tone, Vec<(&'static str, String)>) {
     match kind {
-        Kind::MemberReady(e) => (Tone::Good, of_node(e.group_id, e.node_id)),
+        Kind::MemberReady(e) => (Tone::Good, node_fields(e.group_id, e.node_id)),
         Kind::LeaderUpdated(e) => (Tone::Notice, leader_fields(e.group_id, e.term, e.leader)),
-        Kind::MembershipChanged(e) => (Tone::Notice, of_node(e.group_id, e.node_id)),
-        Kind::SendSnapshotStarted(e) => (Tone::Quiet, with(e.group_id, e.index, "to", e.to)),
-        Kind::SendSnapshotCompleted(e) => (Tone::Good, with(e.group_id, e.index, "to", e.to)),
-        Kind::SendSnapshotAborted(e) => (Tone::Bad, with(e.group_id, e.index, "to", e.to)),
-        Kind::SnapshotReceived(e) => (Tone::Good, with(e.group_id, e.index, "from", e.from)),
-        Kind::SnapshotRecovered(e) => (Tone::Good, at_index(e.group_id, e.index)),
-        Kind::SnapshotCreated(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
-        Kind::SnapshotCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
-        Kind::LogCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
-        Kind::LogdbCompacted(e) => (Tone::Quiet, at_index(e.group_id, e.index)),
+        Kind::MembershipChanged(e) => (Tone::Notice, node_fields(e.group_id, e.node_id)),
+        Kind::SendSnapshotStarted(e) => (
+            Tone::Quiet,
+            transfer_fields(e.group_id, e.index, "to", e.to),
+        ),
+        Kind::SendSnapshotCompleted(e) => {
+            (Tone::Good, transfer_fields(e.group_id, e.index, "to", e.to))
+        }
+        Kind::SendSnapshotAborted(e) => {
+            (Tone::Bad, transfer_fields(e.group_id, e.index, "to", e.to))
+        }
+        Kind::SnapshotReceived(e) => (
+            Tone::Good,
+            transfer_fields(e.group_id, e.index, "from", e.from),
+        ),
+        Kind::SnapshotRecovered(e) => (Tone::Good, index_fields(e.group_id, e.index)),
+        Kind::SnapshotCreated(e) => (Tone::Quiet, index_fields(e.group_id, e.index)),
+        Kind::SnapshotCompacted(e) => (Tone::Quiet, index_fields(e.group_id, e.index)),
+        Kind::LogCompacted(e) => (Tone::Quiet, index_fields(e.group_id, e.index)),
+        Kind::LogdbCompacted(e) => (Tone::Quiet, index_fields(e.group_id, e.index)),
         Kind::ConnectionEstablished(e) => (Tone::Good, connection_fields(e.info.as_ref())),
         Kind::ConnectionFailed(e) => (Tone::Bad, connection_fields(e.info.as_ref())),
     }
 }
 
-fn of_node(group: u32, node: u64) -> Vec<(&'static str, String)> {
+fn node_fields(group: u32, node: u64) -> Vec<(&'static str, String)> {
     vec![("group", group.to_string()), ("node", node.to_string())]
 }
 
@@ -132,12 +142,17 @@ fn leader_fields(group: u32, term: u64, leader: u64) -> Vec<(&'static str, Strin
     ]
 }
 
-fn at_index(group: u32, index: u64) -> Vec<(&'static str, String)> {
+fn index_fields(group: u32, index: u64) -> Vec<(&'static str, String)> {
     vec![("group", group.to_string()), ("index", index.to_string())]
 }
 
-fn with(group: u32, index: u64, name: &'static str, node: u64) -> Vec<(&'static str, String)> {
-    let mut fields = at_index(group, index);
+fn transfer_fields(
+    group: u32,
+    index: u64,
+    name: &'static str,
+    node: u64,
+) -> Vec<(&'static str, String)> {
+    let mut fields = index_fields(group, index);
     fields.push((name, node.to_string()));
     fields
 }
@@ -152,11 +167,11 @@ fn connection_fields(info: Option<&ConnectionInfo>) -> Vec<(&'static str, String
 }
 
 fn time_text(timestamp: Option<Timestamp>) -> String {
-    let known = timestamp.filter(|time| KNOWN_SECONDS.contains(&time.seconds));
+    let known = timestamp.filter(|time| VALID_SECONDS.contains(&time.seconds));
     let Some(Timestamp { seconds, nanos }) = known else {
         return "-".to_owned();
     };
-    let whole = Timestamp { seconds, nanos: 0 }.to_string();
+    let whole_seconds = Timestamp { seconds, nanos: 0 }.to_string();
     let millis = nanos.clamp(0, 999_999_999) / 1_000_000;
-    format!("{}.{millis:03}Z", whole.trim_end_matches('Z'))
+    format!("{}.{millis:03}Z", whole_seconds.trim_end_matches('Z'))
 }

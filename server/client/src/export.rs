@@ -39,9 +39,9 @@ pub async fn export<G>(
     loop {
         let (client, group_id) = failover.connect_to_replica(group).await?;
         let attempt = async {
-            let parts = open(&client, group_id, options).await?;
+            let parts = start_stream(&client, group_id, options).await?;
             let (file, guard) = create()?;
-            Ok((copy(&client, parts, file).await?, guard))
+            Ok((write_to_file(&client, parts, file).await?, guard))
         };
         match attempt.await {
             Err(ExportError::Call(error)) => failover.skip(error)?,
@@ -51,7 +51,7 @@ pub async fn export<G>(
 }
 
 /// Starts the export stream. A corrupt or leaderless replica is accepted only if its node is the only endpoint.
-async fn open(
+async fn start_stream(
     client: &Client,
     group_id: u32,
     options: &Options,
@@ -70,22 +70,22 @@ async fn open(
     ];
     let export = async {
         let response = client.admin().export(request).await?;
-        caveats.retain(|(mark, _)| response.metadata().contains_key(*mark));
+        caveats.retain(|(metadata_key, _)| response.metadata().contains_key(*metadata_key));
         Ok(response)
     };
     let parts = client.answer("export", export).await?;
-    for (_, what) in caveats {
+    for (_, caveat) in caveats {
         if options.endpoints.len() > 1 {
-            let advice = format!("{what}: to export it anyway, name only its node in --endpoint");
+            let advice = format!("{caveat}: to export it anyway, name only its node in --endpoint");
             return Err(client.failure("export", Status::unavailable(advice)));
         }
-        options.warn(Warning::Export(what));
+        options.warn(Warning::Export(caveat));
     }
     Ok(parts)
 }
 
 /// Writes the snapshot stream to the file, and syncs it. Fails if the stream ends before the final checksum.
-async fn copy(
+async fn write_to_file(
     client: &Client,
     mut parts: Streaming<SnapshotResponse>,
     file: File,

@@ -86,11 +86,13 @@ impl Failover {
         {
             self.failures.retain(|earlier| match earlier {
                 Error::Status {
-                    endpoint: others,
-                    status: theirs,
+                    endpoint: earlier_endpoints,
+                    status: earlier_status,
                     ..
-                } if (theirs.code(), theirs.message()) == (status.code(), status.message()) => {
-                    *endpoint = format!("{others}, {endpoint}");
+                } if (earlier_status.code(), earlier_status.message())
+                    == (status.code(), status.message()) =>
+                {
+                    *endpoint = format!("{earlier_endpoints}, {endpoint}");
                     false
                 }
                 _ => true,

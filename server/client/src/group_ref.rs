@@ -24,7 +24,7 @@ impl GroupRef {
     }
 
     /// Whether this reference names the group of `replica`.
-    pub(crate) fn is(&self, replica: &GroupStatus) -> bool {
+    pub(crate) fn refers_to(&self, replica: &GroupStatus) -> bool {
         match self {
             Self::Id(group) => replica.group_id == group.0,
             Self::Name(name) => replica.name == *name,
@@ -35,8 +35,8 @@ impl GroupRef {
     pub fn from_label(label: &str) -> Result<Self, Status> {
         let label = label.to_ascii_lowercase();
         match Self::digits_of_label(&label) {
-            Some(digits) => id(digits).map(Self::Id),
-            None => name(&label),
+            Some(digits) => parse_id(digits).map(Self::Id),
+            None => parse_name(&label),
         }
     }
 
@@ -69,13 +69,13 @@ impl std::str::FromStr for GroupRef {
     /// Parses a decimal id or a name.
     fn from_str(text: &str) -> Result<Self, Status> {
         if is_number(text) {
-            return id(text).map(Self::Id);
+            return parse_id(text).map(Self::Id);
         }
-        name(text)
+        parse_name(text)
     }
 }
 
-fn name(text: &str) -> Result<GroupRef, Status> {
+fn parse_name(text: &str) -> Result<GroupRef, Status> {
     check_name(text).map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
     Ok(GroupRef::Name(text.to_owned()))
 }
@@ -84,7 +84,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
 }
 
-fn id(digits: &str) -> Result<GroupId, Status> {
+fn parse_id(digits: &str) -> Result<GroupId, Status> {
     let id = digits.parse().ok().filter(|id| *id > 0);
     id.map(GroupId).ok_or_else(|| {
         Status::invalid_argument(format!(

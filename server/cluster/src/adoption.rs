@@ -8,24 +8,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use multiraft_proto::cluster::{AdoptResponse, Description, Sighting};
 
 use crate::Catalog;
-use crate::catalog::shared;
+use crate::catalog::conflict_message;
 use crate::record::{FIRST_GROUP_ID, list, members};
 
 /// Checks the nodes against each other and against the catalog, and returns the obstacles and conflicts.
 ///
 /// The groups of nodes that this directory has already enrolled are skipped.
-pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
-    let directory = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
+pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse {
+    let directory_id = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
     let mut report = AdoptResponse::default();
     let mut replicas = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
         .collect();
-    report.was_done = directory != 0;
-    for description in found {
+    report.was_done = directory_id != 0;
+    for description in descriptions {
         let node = description.node.clone().unwrap_or_default();
         let id = node.node_id;
-        if ![0, directory].contains(&description.directory_id) {
+        if ![0, directory_id].contains(&description.directory_id) {
             let obstacle = format!("node {id} belongs to another directory");
             report.obstacles.push(obstacle);
         } else if *incarnations.entry(id).or_insert(node.incarnation) != node.incarnation {
@@ -33,8 +33,8 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
         } else if catalog.node(id).is_none() {
             report.was_done = false;
             for replica in &description.groups {
-                let same_id = replicas.entry(replica.group_id).or_default();
-                same_id.insert(id, replica);
+                let replicas_by_node = replicas.entry(replica.group_id).or_default();
+                replicas_by_node.insert(id, replica);
             }
         }
         report.nodes.push(node);
@@ -43,13 +43,13 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
     for (&id, replicas) in &replicas {
         report
             .obstacles
-            .extend(obstacle(catalog, id, replicas, &incarnations));
+            .extend(id_conflict(catalog, id, replicas, &incarnations));
         // `configuration` is the log index of the replica's membership, so the highest one is the newest.
         let newest = replicas
             .values()
             .max_by_key(|replica| replica.configuration);
         for replica in newest.iter().filter(|_| catalog.group(id).is_none()) {
-            report.obstacles.extend(taken(catalog, replica));
+            report.obstacles.extend(routing_conflict(catalog, replica));
             names.entry(&replica.name).or_insert_with(Vec::new).push(id);
             let port = u16::try_from(replica.port).unwrap_or(0);
             ports.entry(port).or_insert_with(Vec::new).push(id);
@@ -59,10 +59,10 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
     ports.retain(|port, groups| *port != 0 && groups.len() > 1);
     let names = names
         .iter()
-        .map(|(name, groups)| shared("name", name, groups));
+        .map(|(name, groups)| conflict_message("name", name, groups));
     let ports = ports
         .iter()
-        .map(|(port, groups)| shared("port", port, groups));
+        .map(|(port, groups)| conflict_message("port", port, groups));
     report.conflicts = names.chain(ports).collect();
     report.groups = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
     report
@@ -70,10 +70,10 @@ pub fn examine(catalog: &Catalog, found: &[Description]) -> AdoptResponse {
 
 /// Returns an obstacle if the cluster already routes the replica's name or port. A second group with the same name or port would
 /// take over another tenant's traffic.
-fn taken(catalog: &Catalog, replica: &Sighting) -> Option<String> {
+fn routing_conflict(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     let (id, name, port) = (replica.group_id, &replica.name, replica.port);
     let named = catalog.named(name).first().copied();
-    if let Some(other) = named.or_else(|| catalog.former_holder(name)) {
+    if let Some(other) = named.or_else(|| catalog.former_name_holder(name)) {
         return Some(format!(
             "group {id} has the name {name}, which belongs to the cluster's group {other}: change it with `multiraft group rename`"
         ));
@@ -85,7 +85,7 @@ fn taken(catalog: &Catalog, replica: &Sighting) -> Option<String> {
 }
 
 /// Returns the reason why the replicas of group `id` cannot share one record, if there is one. `replicas` is keyed by node.
-fn obstacle(
+fn id_conflict(
     catalog: &Catalog,
     id: u32,
     replicas: &BTreeMap<u32, &Sighting>,
@@ -100,28 +100,28 @@ fn obstacle(
     let (_, newest) = replicas
         .iter()
         .max_by_key(|(_, replica)| replica.configuration)?;
-    let nodes = |replica: &Sighting| -> BTreeSet<u32> {
+    let members_of = |replica: &Sighting| -> BTreeSet<u32> {
         (replica.nodes.iter().chain(&replica.other_members).copied()).collect()
     };
-    let own = nodes(newest);
+    let newest_members = members_of(newest);
     let recorded = catalog.group(id).map(|group| members(group).collect());
     let mut others = replicas
         .values()
-        .map(|replica| nodes(replica))
+        .map(|replica| members_of(replica))
         .chain(recorded);
-    if let Some(other) = others.find(|other| other.is_disjoint(&own)) {
+    if let Some(other) = others.find(|other| other.is_disjoint(&newest_members)) {
         return Some(format!(
             "the id {id} belongs to one group on the nodes {}, and to another on the nodes {}: for one of them, {REMEDY}",
-            list(&own),
+            list(&newest_members),
             list(&other)
         ));
     }
-    let is_other = |(node, logged): &(&u32, &u64)| {
+    let has_other_incarnation = |(node, in_membership): &(&u32, &u64)| {
         incarnations
             .get(node)
-            .is_some_and(|present| present != *logged)
+            .is_some_and(|enrolled| enrolled != *in_membership)
     };
-    let (node, _) = newest.incarnations.iter().find(is_other)?;
+    let (node, _) = newest.incarnations.iter().find(has_other_incarnation)?;
     Some(format!(
         "group {id} knows node {node} with another data directory: remove that member with `multiraft group remove`"
     ))

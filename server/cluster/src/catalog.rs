@@ -48,7 +48,7 @@ pub struct Catalog {
     live_groups: u32,
 }
 
-fn remove<K: Ord>(index: &mut BTreeMap<K, Vec<u32>>, key: &K, group: u32) {
+fn remove_from_index<K: Ord>(index: &mut BTreeMap<K, Vec<u32>>, key: &K, group: u32) {
     if let Some(groups) = index.get_mut(key) {
         groups.retain(|other| *other != group);
         if groups.is_empty() {
@@ -119,10 +119,10 @@ impl Catalog {
             return;
         };
         self.by_revision.remove(&(group.revision, id));
-        remove(&mut self.by_name, &group.name, id);
-        remove(&mut self.by_tenant, &tenant_of(&group, 0), id);
+        remove_from_index(&mut self.by_name, &group.name, id);
+        remove_from_index(&mut self.by_tenant, &tenant_of(&group, 0), id);
         self.pending.remove(&id);
-        remove(&mut self.by_port, &port(&group).unwrap_or(0), id);
+        remove_from_index(&mut self.by_port, &port(&group).unwrap_or(0), id);
         for node in members(&group).filter(|_| group.state() != State::Purged) {
             *self.replicas.entry(node).or_default() -= 1;
         }
@@ -131,20 +131,26 @@ impl Catalog {
 
     /// Panics unless the indexes equal indexes that are rebuilt from the records.
     pub(crate) fn check_indexes(&self) {
-        let (mut own, mut built) = (self.clone(), Self::default());
-        built.apply(self.since(0));
+        let (mut own, mut rebuilt) = (self.clone(), Self::default());
+        rebuilt.apply(self.since(0));
         own.replicas.retain(|_, count| *count > 0);
-        let shared = own.by_name.values_mut().chain(own.by_port.values_mut());
-        shared.for_each(|groups| groups.sort_unstable());
-        assert_eq!(own, built);
+        let id_lists = own.by_name.values_mut().chain(own.by_port.values_mut());
+        id_lists.for_each(|groups| groups.sort_unstable());
+        assert_eq!(own, rebuilt);
     }
 
     /// Returns the records that the copy `other` lacks, or `None` if that copy is up to date or belongs to another directory.
     pub fn news_for(&self, other: &ClusterRecord) -> Option<Records> {
         let own = self.cluster?;
         let is_behind = own.directory_id == other.directory_id && position(other) < position(&own);
-        let continues = own.generation == other.generation;
-        is_behind.then(|| self.since(if continues { other.revision } else { 0 }))
+        let is_same_generation = own.generation == other.generation;
+        is_behind.then(|| {
+            self.since(if is_same_generation {
+                other.revision
+            } else {
+                0
+            })
+        })
     }
 
     /// Returns the records that have changed after `revision`.
@@ -179,11 +185,12 @@ impl Catalog {
 
     /// Returns the incarnation (data directory id) of each enrolled node, for the peer handshake.
     pub fn roster(&self) -> Option<Roster> {
-        let bound = |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
+        let id_and_incarnation =
+            |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
         let directory = NonZeroU64::new(self.cluster?.directory_id)?;
         Some(Roster::new(
             directory,
-            self.nodes().filter_map(bound).collect(),
+            self.nodes().filter_map(id_and_incarnation).collect(),
         ))
     }
 
@@ -244,19 +251,21 @@ impl Catalog {
     }
 
     /// Returns the group that had this name and may still serve calls under it, because its fence is pending.
-    pub(crate) fn former_holder(&self, name: &str) -> Option<u32> {
-        let holds = |group: &&GroupRecord| {
+    pub(crate) fn former_name_holder(&self, name: &str) -> Option<u32> {
+        let reserves_name = |group: &&GroupRecord| {
             group
                 .pending
                 .iter()
                 .flat_map(|pending| &pending.names)
-                .any(|held| held == name)
+                .any(|reserved| reserved == name)
         };
-        self.pending().find(holds).map(|group| group.group_id)
+        self.pending()
+            .find(reserves_name)
+            .map(|group| group.group_id)
     }
 
     /// Returns the nodes whose release does not support fences. They would drop newer record fields, and halt at a fence entry.
-    pub(crate) fn older_nodes(&self) -> Vec<u32> {
+    pub(crate) fn nodes_on_older_release(&self) -> Vec<u32> {
         let older = self
             .nodes()
             .filter(|node| node.wish() != Wish::Retired && node.records_version < RECORDS_VERSION);
@@ -273,8 +282,10 @@ impl Catalog {
         let id = match group.parse()? {
             GroupRef::Id(id) => Some(id.0),
             GroupRef::Name(name) => match self.named(&name) {
-                several @ [_, _, ..] => {
-                    return Err(Status::failed_precondition(shared("name", &name, several)));
+                ambiguous @ [_, _, ..] => {
+                    return Err(Status::failed_precondition(conflict_message(
+                        "name", &name, ambiguous,
+                    )));
                 }
                 one => one.first().copied(),
             },
@@ -290,8 +301,8 @@ impl Catalog {
     pub fn conflicts(&self) -> Vec<String> {
         let names = self.by_name.iter().filter(|(_, groups)| groups.len() > 1);
         let ports = self.by_port.iter().filter(|(_, groups)| groups.len() > 1);
-        let names = names.map(|(name, groups)| shared("name", name, groups));
-        let ports = ports.map(|(port, groups)| shared("port", port, groups));
+        let names = names.map(|(name, groups)| conflict_message("name", name, groups));
+        let ports = ports.map(|(port, groups)| conflict_message("port", port, groups));
         names.chain(ports).collect()
     }
 
@@ -314,7 +325,11 @@ impl Catalog {
 }
 
 /// Returns the message for a name or port that several groups share.
-pub(crate) fn shared(what: &str, value: &dyn std::fmt::Display, groups: &[u32]) -> String {
+pub(crate) fn conflict_message(
+    what: &str,
+    value: &dyn std::fmt::Display,
+    groups: &[u32],
+) -> String {
     let command = if what == "name" { "rename" } else { "set" };
     format!(
         "the groups {} all have the {what} {value}: change all but one by id with `multiraft group {command}`",

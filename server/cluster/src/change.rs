@@ -40,12 +40,12 @@ impl Change {
     }
 
     /// Like [`Self::batches`], with at most `records` node and group records in each transaction.
-    pub(crate) fn batches_of(&mut self, present: &ClusterRecord, records: usize) -> Vec<Records> {
-        let mut cluster = self.cluster.unwrap_or(*present);
+    pub(crate) fn batches_of(&mut self, current: &ClusterRecord, records: usize) -> Vec<Records> {
+        let mut cluster = self.cluster.unwrap_or(*current);
         let mut batches = split(take(&mut self.nodes), take(&mut self.groups), records);
         // A change of only the cluster's settings still needs one transaction.
-        batches.extend((batches.is_empty() && cluster != *present).then(Records::default));
-        for (since, batch) in (present.revision..).zip(&mut batches) {
+        batches.extend((batches.is_empty() && cluster != *current).then(Records::default));
+        for (since, batch) in (current.revision..).zip(&mut batches) {
             cluster.revision = since + 1;
             (batch.cluster, batch.since) = (Some(cluster), since);
             let nodes = batch.nodes.iter_mut().map(|node| &mut node.revision);

@@ -30,13 +30,13 @@ use multiraft_proto::cluster::{
 use multiraft_server_planner::{Health, Planner};
 use tonic::Status;
 
-use self::countdowns::{Countdowns, MAINTENANCE_SAVES, PURGE_SAVES};
+use self::countdowns::{Countdowns, MAX_MAINTENANCE_SAVE_INTERVAL, MAX_PURGE_SAVE_INTERVAL};
 use self::histories::Rival;
 use self::moves::Progress;
 use self::nodes::Observed;
 pub use self::nodes::reused_id;
 pub(crate) use self::nodes::with_cell;
-use crate::record::KEPT_MILLIS;
+use crate::record::RETENTION_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
 /// The minimum of `--dead-after`. Nodes report once a second, and the directory needs about two seconds to elect a leader.
@@ -87,11 +87,11 @@ pub struct Directory {
 impl Directory {
     /// Returns the state of a new leader, which has read all records and has not received any report yet.
     pub fn new(records: Records, now: Now) -> Self {
-        Self::keeping(KEPT_MILLIS, records, now)
+        Self::with_retention(RETENTION_MILLIS, records, now)
     }
 
     /// Like [`Self::new`], but keeps deleted groups for `kept_millis`.
-    pub(crate) fn keeping(kept_millis: u64, records: Records, now: Now) -> Self {
+    pub(crate) fn with_retention(kept_millis: u64, records: Records, now: Now) -> Self {
         let mut directory = Self {
             catalog: Catalog::default(),
             planner: Planner::default(),
@@ -106,8 +106,8 @@ impl Directory {
             stalled: BTreeMap::new(),
             requested: BTreeSet::new(),
             kept_millis,
-            purges: Countdowns::new(PURGE_SAVES),
-            maintenances: Countdowns::new(MAINTENANCE_SAVES),
+            purges: Countdowns::new(MAX_PURGE_SAVE_INTERVAL),
+            maintenances: Countdowns::new(MAX_MAINTENANCE_SAVE_INTERVAL),
         };
         directory.apply(records);
         directory
@@ -167,13 +167,13 @@ impl Directory {
                 .into_iter()
                 .map(|(group, revision)| ((group, node), Some(revision))),
         );
-        for seen in groups {
+        for sighting in groups {
             // A report from a divergent history must not replace the report of the recorded group's leader.
-            let record = self.catalog.group(seen.group_id);
-            if !self.sightings.contains_key(&seen.group_id)
-                || record.is_none_or(|old| self.is_credible(old, &seen))
+            let record = self.catalog.group(sighting.group_id);
+            if !self.sightings.contains_key(&sighting.group_id)
+                || record.is_none_or(|old| self.is_credible(old, &sighting))
             {
-                self.sightings.insert(seen.group_id, seen);
+                self.sightings.insert(sighting.group_id, sighting);
             }
         }
         has_updates
@@ -186,27 +186,27 @@ impl Directory {
         self.update_planner_unfit();
         // Swapping a group for its imported replacement needs a transaction of its own, so the other work waits for the next
         // tick.
-        if let Some(change) = self.due_replacement() {
+        if let Some(change) = self.finish_sealed_replacement() {
             return change;
         }
         let mut groups = BTreeMap::new();
         for sighting in std::mem::take(&mut self.sightings).into_values() {
-            let record = self.after_sighting(&sighting);
+            let record = self.record_after_sighting(&sighting);
             groups.extend(record.map(|record| (record.group_id, record)));
         }
-        self.after_absences(&mut groups);
+        self.apply_absences(&mut groups);
         self.purges.on_round(now.led);
         self.maintenances.on_round(now.led);
         self.count_down_purges(&mut groups);
-        self.size_directory(&mut groups);
-        self.end_requests(&mut groups);
+        self.resize_directory(&mut groups);
+        self.clear_invalid_destinations(&mut groups);
         // The planner must know which moves have ended before it starts new ones.
         for record in groups.values() {
             self.update_planner(record);
         }
         self.plan_moves(&mut groups);
         Change {
-            nodes: self.due_node_changes(),
+            nodes: self.updated_node_records(),
             groups: groups.into_values().collect(),
             ..Change::default()
         }
@@ -214,9 +214,9 @@ impl Directory {
 
     /// Finds the non-retired nodes whose copy is older than `cluster`. Returns how many of them are up, and the ids of all.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
-        let nodes = self.serving_nodes().map(|node| node.node_id);
-        let lacks = |id: &u32| self.observed[id].copy < position(cluster);
-        let behind: Vec<u32> = nodes.filter(lacks).collect();
+        let nodes = self.unretired_nodes().map(|node| node.node_id);
+        let has_older_copy = |id: &u32| self.observed[id].copy < position(cluster);
+        let behind: Vec<u32> = nodes.filter(has_older_copy).collect();
         let up = behind.iter().filter(|id| self.health(**id) == Health::Up);
         (up.count(), behind)
     }

@@ -33,7 +33,7 @@ const SKIPPED_IDS: u32 = 10_000_000;
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
-fn directory(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
+fn directory_record(cluster: &ClusterRecord, founder: u32) -> GroupRecord {
     GroupRecord {
         group_id: directory_group(cluster.generation),
         revision: cluster.revision,
@@ -61,22 +61,22 @@ pub fn found(
         ..ClusterRecord::default()
     };
     let mut planner = Planner::default();
-    let placed = |node| NodeRecord {
+    let with_revision_and_cell = |node| NodeRecord {
         revision: 1,
         ..with_cell(&mut planner, node, None)
     };
     Ok(Records {
         cluster: Some(cluster),
         since: 0,
-        nodes: nodes.into_iter().map(placed).collect(),
-        groups: vec![directory(&cluster, founder)],
+        nodes: nodes.into_iter().map(with_revision_and_cell).collect(),
+        groups: vec![directory_record(&cluster, founder)],
     })
 }
 
 /// Returns the records of the directory's next generation, built from the newest surviving copy. The `lost` nodes are retired.
 pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let cluster = records.cluster.get_or_insert_default();
-    let former = directory_group(cluster.generation);
+    let former_directory = directory_group(cluster.generation);
     let lane = founder % LANES;
     // Advance to the next generation that equals `lane` modulo `LANES`.
     cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
@@ -106,11 +106,11 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     for group in &mut records.groups {
         // The purge countdown restarts at a whole day, because the lost directory may have undeleted the group.
         group.purge_in_millis = 0;
-        if group.group_id == former {
+        if group.group_id == former_directory {
             group.set_state(State::Purged);
             group.revision = group.revision.max(last_revision);
         }
     }
-    records.groups.push(directory(cluster, founder));
+    records.groups.push(directory_record(cluster, founder));
     records
 }

@@ -13,7 +13,7 @@ pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
 /// Group ids from this one upwards are reserved for the directory's own group.
 pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
 /// How long the data of a deleted group is kept, and the export of a replica that a quorum recovery has left out.
-pub(crate) const KEPT_MILLIS: u64 = 24 * 3600 * 1000;
+pub(crate) const RETENTION_MILLIS: u64 = 24 * 3600 * 1000;
 
 /// Returns the id of the directory's group. Each recovery starts a new generation with a new id, because a node never bootstraps
 /// an id twice.
@@ -40,19 +40,19 @@ pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
 
 /// Returns the nodes that have a replica of a group, or are getting one.
 pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
-    let present = group.nodes.iter().chain(&group.other_members).copied();
-    let coming = group
+    let current = group.nodes.iter().chain(&group.other_members).copied();
+    let move_target = group
         .r#move
         .map(|step| step.to)
         .filter(|to| *to != 0 && !group.nodes.contains(to) && !group.other_members.contains(to));
-    present.chain(coming)
+    current.chain(move_target)
 }
 
 /// Whether a replica belongs to the group of a record. Two groups that were bootstrapped by hand can have one id.
 pub fn same_group(record: &GroupRecord, replica: &Sighting) -> bool {
-    let mut seen = replica.nodes.iter().chain(&replica.other_members);
+    let mut replica_members = replica.nodes.iter().chain(&replica.other_members);
     record.group_id >= FIRST_GROUP_ID
-        || seen.any(|node| members(record).any(|member| member == *node))
+        || replica_members.any(|node| members(record).any(|member| member == *node))
 }
 
 /// Parses a `HOST:PORT` address from a record.

@@ -33,7 +33,7 @@ fn differ(one: u64, other: u64) -> bool {
 
 /// Tags the batches that follow `catalog` with the tenure `id`. A tenure's first batch also gets the directory's own record, with
 /// the extended list of tenures.
-pub(crate) fn mark(batches: &mut [Records], catalog: &Catalog, id: u64) {
+pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
     let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
         return;
@@ -88,10 +88,10 @@ impl Catalog {
         let Some(ours) = self.group(id) else {
             return false;
         };
-        let shared = last_revision(own, ours).min(last_revision(other, theirs));
+        let common_revision = last_revision(own, ours).min(last_revision(other, theirs));
         differ(
-            tenure_at(Some(ours), shared),
-            tenure_at(Some(theirs), shared),
+            tenure_at(Some(ours), common_revision),
+            tenure_at(Some(theirs), common_revision),
         )
     }
 }

@@ -11,7 +11,7 @@ use crate::usage::TICKS_PER_SECOND;
 use crate::{BenchError, Stop};
 
 /// How long the disk is observed before the run.
-const DISK_SAMPLE: Duration = Duration::from_millis(500);
+const DISK_SAMPLE_TIME: Duration = Duration::from_millis(500);
 /// An idle machine stays below these three limits. The CPU share includes the kernel threads that work for the benchmark.
 const IDLE_CPU_SHARE: f64 = 0.25;
 const IDLE_MIB_PER_S: f64 = 4.0;
@@ -20,8 +20,8 @@ const IDLE_FLUSHES_PER_S: f64 = 20.0;
 /// Cumulative times over all cores, in seconds: the busy time of other processes, and the total time.
 #[derive(Clone, Copy)]
 pub(super) struct CpuTimes {
-    others: f64,
-    all: f64,
+    other_processes_s: f64,
+    total_s: f64,
 }
 
 impl CpuTimes {
@@ -38,25 +38,26 @@ impl CpuTimes {
         });
         let busy = user + nice + system;
         Self {
-            others: busy - own_s,
-            all: busy + idle + iowait + irq + softirq + steal,
+            other_processes_s: busy - own_s,
+            total_s: busy + idle + iowait + irq + softirq + steal,
         }
     }
 
     /// Describes the CPU load of other processes since `before`. Returns `None` if the machine was otherwise idle.
     pub fn load_since(self, before: Self) -> Option<String> {
-        let share = (self.others - before.others) / (self.all - before.all);
+        let share =
+            (self.other_processes_s - before.other_processes_s) / (self.total_s - before.total_s);
         (share > IDLE_CPU_SHARE).then(|| format!("used {:.0} % of the CPU", share * 100.0))
     }
 }
 
 /// Samples and describes the load on the disk that holds `dir`. Returns `None` if the disk is idle.
 pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchError> {
-    let (began, before) = (Instant::now(), Counters::now(dir, 0));
-    stop.sleep_until(began + DISK_SAMPLE, || Ok(()))?;
+    let (started_at, start_counters) = (Instant::now(), Counters::now(dir, 0));
+    stop.sleep_until(started_at + DISK_SAMPLE_TIME, || Ok(()))?;
     Ok(disk_load(
-        &Counters::now(dir, 0).since(&before),
-        began.elapsed(),
+        &Counters::now(dir, 0).since(&start_counters),
+        started_at.elapsed(),
     ))
 }
 

@@ -27,8 +27,8 @@ pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
 /// A single group never counts, because it shares its syncs with no other group.
 fn break_even(gains: &[(u32, f64)]) -> Option<(u32, f64)> {
     let measured = gains.iter().copied().filter(|(_, gain)| gain.is_finite());
-    let pays = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= MIN_GAIN;
-    measured.rev().take_while(pays).last()
+    let shows_gain = |&(groups, gain): &(u32, f64)| groups > 1 && gain >= MIN_GAIN;
+    measured.rev().take_while(shows_gain).last()
 }
 
 #[cfg(test)]

@@ -55,9 +55,9 @@ impl State for EntryCounter {
     }
 }
 
-/// The latest known leader of each group. An element of `known` packs the term into the high bits and the node id below it.
+/// The latest known leader of each group. An element of `term_and_node` packs the term into the high bits and the node id below it.
 pub(super) struct Leaders {
-    known: Vec<AtomicU64>,
+    term_and_node: Vec<AtomicU64>,
     /// Wakes the clients that wait for a leader, by group id.
     elected: Vec<Notify>,
 }
@@ -67,16 +67,16 @@ impl Leaders {
 
     /// Returns the position of the group's latest known leader.
     fn get(&self, group: u32) -> Option<usize> {
-        let known = self.known[group as usize].load(Ordering::Relaxed);
-        let node = usize::try_from(known & ((1 << Self::NODE_BITS) - 1)).ok()?;
+        let term_and_node = self.term_and_node[group as usize].load(Ordering::Relaxed);
+        let node = usize::try_from(term_and_node & ((1 << Self::NODE_BITS) - 1)).ok()?;
         node.checked_sub(1)
     }
 
     /// Returns the number of groups that have had a leader.
     fn count(&self) -> usize {
-        let known = self.known.iter();
-        known
-            .filter(|known| known.load(Ordering::Relaxed) > 0)
+        let term_and_node = self.term_and_node.iter();
+        term_and_node
+            .filter(|term_and_node| term_and_node.load(Ordering::Relaxed) > 0)
             .count()
     }
 }
@@ -89,10 +89,10 @@ impl EventSink for Leaders {
                 term,
                 leader: Some(leader),
             } = event
-                && let Some(known) = self.known.get(group.0 as usize)
+                && let Some(term_and_node) = self.term_and_node.get(group.0 as usize)
             {
                 let packed = term.0 << Self::NODE_BITS | u64::from(leader.get());
-                known.fetch_max(packed, Ordering::Relaxed);
+                term_and_node.fetch_max(packed, Ordering::Relaxed);
                 self.elected[group.0 as usize].notify_waiters();
             }
         }
@@ -117,17 +117,17 @@ pub(super) struct Cluster {
     nodes: RwLock<Vec<Option<Arc<BenchNode>>>>,
     leaders: Arc<Leaders>,
     /// The position of the node that was killed, or [`NODES`] if none was.
-    dead: AtomicUsize,
+    killed_position: AtomicUsize,
     groups: u32,
 }
 
 impl Cluster {
     /// Starts the nodes, creates the groups that do not exist yet, and waits until each group has a leader.
     pub async fn start(dir: &Path, plan: &Plan) -> Result<(Self, Setup), BenchError> {
-        let begin = Instant::now();
-        let known = (0..=plan.groups).map(|_| AtomicU64::new(0)).collect();
+        let started_at = Instant::now();
+        let term_and_node = (0..=plan.groups).map(|_| AtomicU64::new(0)).collect();
         let leaders = Arc::new(Leaders {
-            known,
+            term_and_node,
             elected: (0..=plan.groups).map(|_| Notify::new()).collect(),
         });
         let shards = plan.shards;
@@ -137,16 +137,16 @@ impl Cluster {
             config.shards = shards.unwrap_or(config.shards);
         };
         let mut nodes = Vec::new();
-        for (at, id) in (1..).take(NODES).enumerate() {
+        for (position, id) in (1..).take(NODES).enumerate() {
             let _opening = plan.opening.lock().await;
-            let port_file = node_dir(dir, at).join("port"); // a restarted node must listen on the same port
+            let port_file = node_dir(dir, position).join("port"); // a restarted node must listen on the same port
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
-            let authentication = if let Some(issue) = plan.tls {
-                issue(dir, id).map_err(BenchError::Node)?
+            let authentication = if let Some(issue_certificate) = plan.tls {
+                issue_certificate(dir, id).map_err(BenchError::Node)?
             } else {
                 Authentication::None
             };
-            let node = Node::builder(id, node_dir(dir, at))
+            let node = Node::builder(id, node_dir(dir, position))
                 .authenticate(authentication)
                 .listen(format!("127.0.0.1:{port}"))
                 .events(Arc::clone(&leaders) as Arc<dyn EventSink>)
@@ -158,9 +158,9 @@ impl Cluster {
             std::fs::write(&port_file, port).map_err(BenchError::file("writing", &port_file))?;
             nodes.push(Arc::new(node));
         }
-        let opened = begin.elapsed();
+        let opened = started_at.elapsed();
         let resident_kib = resident_kib();
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let addresses = nodes.iter().map(|node| node.address().to_owned());
         let members: Arc<Vec<(u32, String)>> = Arc::new((1..).zip(addresses).collect());
         let mut starting = JoinSet::new();
@@ -175,10 +175,10 @@ impl Cluster {
             let started = started.map_err(|error| BenchError::Node(error.to_string()))?;
             started.map_err(|error| BenchError::Node(error.to_string()))?;
         }
-        let started = begin.elapsed();
-        let begin = Instant::now();
+        let started = started_at.elapsed();
+        let started_at = Instant::now();
         while leaders.count() < plan.groups as usize {
-            if begin.elapsed() > SETUP_TIMEOUT {
+            if started_at.elapsed() > SETUP_TIMEOUT {
                 return Err(BenchError::Node("groups have no leader".to_owned()));
             }
             sleep(Duration::from_millis(1)).await;
@@ -186,13 +186,13 @@ impl Cluster {
         let cluster = Self {
             nodes: RwLock::new(nodes.into_iter().map(Some).collect()),
             leaders,
-            dead: AtomicUsize::new(NODES),
+            killed_position: AtomicUsize::new(NODES),
             groups: plan.groups,
         };
         let setup = Setup {
             opened,
             started,
-            elected: begin.elapsed(),
+            elected: started_at.elapsed(),
             resident_kib,
         };
         Ok((cluster, setup))
@@ -201,7 +201,7 @@ impl Cluster {
     /// Returns the position of the group's leader, or `None` if the leader is unknown or was killed.
     pub fn leader(&self, group: u32) -> Option<usize> {
         let leader = self.leaders.get(group);
-        leader.filter(|&leader| leader != self.dead.load(Ordering::Relaxed))
+        leader.filter(|&leader| leader != self.killed_position.load(Ordering::Relaxed))
     }
 
     /// Waits until the group has a leader, for at most a second.
@@ -218,8 +218,8 @@ impl Cluster {
     /// Returns the number of groups that each node leads.
     pub fn leaders_by_node(&self) -> [u32; NODES] {
         let mut led = [0; NODES];
-        for at in (1..=self.groups).filter_map(|group| self.leader(group)) {
-            led[at] += 1;
+        for position in (1..=self.groups).filter_map(|group| self.leader(group)) {
+            led[position] += 1;
         }
         led
     }
@@ -227,21 +227,21 @@ impl Cluster {
     /// Returns the hosts of the running nodes, so that callers can use them without taking the lock.
     pub fn hosts(&self) -> Vec<Arc<BenchHost>> {
         let nodes = self.nodes.read();
-        let living = nodes.iter().flatten();
-        living.map(|node| Arc::clone(node.host())).collect()
+        let running = nodes.iter().flatten();
+        running.map(|node| Arc::clone(node.host())).collect()
     }
 
     /// Returns the total number of syncs of the running nodes' logs.
     pub fn syncs(&self) -> u64 {
         let nodes = self.nodes.read();
-        let living = nodes.iter().flatten();
-        living.map(|node| node.log().metrics().syncs.get()).sum()
+        let running = nodes.iter().flatten();
+        running.map(|node| node.log().metrics().syncs.get()).sum()
     }
 
     /// Stops the node at this position without transferring its leaderships.
-    pub async fn kill(&self, at: usize) {
-        self.dead.store(at, Ordering::Relaxed);
-        let node = self.nodes.write()[at].take();
+    pub async fn kill(&self, position: usize) {
+        self.killed_position.store(position, Ordering::Relaxed);
+        let node = self.nodes.write()[position].take();
         let Some(node) = node else {
             return;
         };
@@ -256,13 +256,17 @@ impl Cluster {
     }
 
     pub async fn shut_down(&self) {
-        for at in 0..NODES {
-            self.kill(at).await;
+        for position in 0..NODES {
+            self.kill(position).await;
         }
     }
 
-    /// Commits one entry in each group. Returns the time from `begin` until each commit.
-    pub async fn probe(&self, payload: u32, begin: Instant) -> Result<Vec<Duration>, BenchError> {
+    /// Commits one entry in each group. Returns the time from `started_at` until each commit.
+    pub async fn probe(
+        &self,
+        payload: u32,
+        started_at: Instant,
+    ) -> Result<Vec<Duration>, BenchError> {
         let payload = Bytes::from(vec![7; payload as usize]);
         let mut probes = JoinSet::new();
         let hosts = self.hosts();
@@ -271,26 +275,26 @@ impl Cluster {
             let payload = payload.clone();
             probes.spawn(async move {
                 let done = host.propose_within(GroupId(group), payload, SETUP_TIMEOUT);
-                done.await.map(|_| begin.elapsed())
+                done.await.map(|_| started_at.elapsed())
             });
         }
-        let mut ready = Vec::new();
+        let mut commit_times = Vec::new();
         while let Some(probe) = probes.join_next().await {
             let probe = probe.map_err(|error| BenchError::Node(error.to_string()))?;
-            ready.push(probe.map_err(|error| BenchError::Node(error.to_string()))?);
+            commit_times.push(probe.map_err(|error| BenchError::Node(error.to_string()))?);
         }
-        Ok(ready)
+        Ok(commit_times)
     }
 
     /// Returns the total number of entries in the leaders' state machines, without those of [`Self::probe`].
     pub fn entries(&self) -> u64 {
         let hosts = self.hosts();
-        let of = |group: u32| {
+        let entries_of_group = |group: u32| {
             let host = &hosts[self.leader(group).unwrap_or_default()];
             let machine = host.machine();
-            machine.peek(GroupId(group), |tally| tally.entries)
+            machine.peek(GroupId(group), |counter| counter.entries)
         };
-        let entries: u64 = (1..=self.groups).filter_map(of).sum();
+        let entries: u64 = (1..=self.groups).filter_map(entries_of_group).sum();
         entries - u64::from(self.groups)
     }
 }

@@ -23,10 +23,11 @@ use super::Plan;
 use super::cluster::{BenchHost, Cluster};
 use super::tracks::Tracks;
 
-/// The number of shared [`Part`]s in which clients record results. A histogram for each client would outweigh the groups' memory.
-const PARTS: usize = 16;
-/// The pause before a client retries a failed operation. It is also the polling interval of [`Load::until`].
-const PAUSE: Duration = Duration::from_millis(1);
+/// The number of shared [`ResultBucket`]s in which clients record results. A histogram for each client would outweigh the groups'
+/// memory.
+const RESULT_BUCKETS: usize = 16;
+/// The pause before a client retries a failed operation. It is also the polling interval of [`Load::wait_for_completions`].
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
@@ -37,14 +38,14 @@ pub(super) enum Kind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Warm = 0,
+    WarmUp = 0,
     Measure = 1,
     Stop = 2,
 }
 
 /// The results of one subset of the clients.
 #[derive(Debug)]
-struct Part {
+struct ResultBucket {
     latency: Histogram<u64>,
     /// The number of failed attempts for each error message, including the warm-up.
     errors: BTreeMap<String, u64>,
@@ -67,10 +68,10 @@ struct Shared {
     cluster: Arc<Cluster>,
     hosts: Vec<Arc<BenchHost>>,
     payload: Bytes,
-    parts: Vec<Mutex<Part>>,
+    buckets: Vec<Mutex<ResultBucket>>,
     done: AtomicU64,
     /// Whether a proposal has failed because a disk is full.
-    is_full: AtomicBool,
+    is_disk_full: AtomicBool,
     tracks: Arc<Tracks>,
 }
 
@@ -83,8 +84,8 @@ pub(super) struct Load {
 
 impl Load {
     pub fn start(cluster: &Arc<Cluster>, kind: Kind, plan: &Plan) -> Self {
-        let part = || {
-            Mutex::new(Part {
+        let bucket = || {
+            Mutex::new(ResultBucket {
                 latency: new_histogram(),
                 errors: BTreeMap::new(),
             })
@@ -92,20 +93,20 @@ impl Load {
         let tracks = Arc::new(Tracks::new(plan.groups));
         let shared = Arc::new(Shared {
             kind,
-            phase: AtomicU8::new(Phase::Warm as u8),
+            phase: AtomicU8::new(Phase::WarmUp as u8),
             cluster: Arc::clone(cluster),
             hosts: cluster.hosts(),
             payload: Bytes::from(vec![7; plan.payload as usize]),
-            parts: (0..PARTS).map(|_| part()).collect(),
+            buckets: (0..RESULT_BUCKETS).map(|_| bucket()).collect(),
             done: AtomicU64::new(0),
-            is_full: AtomicBool::new(false),
+            is_disk_full: AtomicBool::new(false),
             tracks: Arc::clone(&tracks),
         });
         let mut clients = JoinSet::new();
-        for (at, (groups, window)) in assign_clients(plan).into_iter().enumerate() {
+        for (index, (groups, window)) in assign_clients(plan).into_iter().enumerate() {
             let client = Client {
                 shared: Arc::clone(&shared),
-                part: at % PARTS,
+                bucket: index % RESULT_BUCKETS,
                 groups: groups.into_iter().cycle(),
                 window,
                 in_flight: VecDeque::with_capacity(window),
@@ -135,12 +136,12 @@ impl Load {
     }
 
     /// Waits until `done` operations have completed. Fails if a node's disk is full.
-    pub async fn until(&self, done: u64) -> Result<(), BenchError> {
+    pub async fn wait_for_completions(&self, done: u64) -> Result<(), BenchError> {
         while self.shared.done.load(Ordering::Relaxed) < done {
-            if self.shared.is_full.load(Ordering::Relaxed) {
+            if self.shared.is_disk_full.load(Ordering::Relaxed) {
                 return Err(BenchError::Node("its disk is full".to_owned()));
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
         Ok(())
     }
@@ -154,10 +155,10 @@ impl Load {
             tracks: self.tracks,
             done: self.shared.done.load(Ordering::Relaxed),
         };
-        for part in &self.shared.parts {
-            let part = part.lock();
-            measurement.latency += &part.latency;
-            for (error, count) in &part.errors {
+        for bucket in &self.shared.buckets {
+            let bucket = bucket.lock();
+            measurement.latency += &bucket.latency;
+            for (error, count) in &bucket.errors {
                 *measurement.errors.entry(error.clone()).or_default() += count;
             }
         }
@@ -171,15 +172,15 @@ impl Load {
 fn assign_clients(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
     let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
-        let share = |at: u32| (at + 1..=groups).step_by(inflight as usize).collect();
-        return (0..inflight).map(|at| (share(at), 1)).collect();
+        let share = |index: u32| (index + 1..=groups).step_by(inflight as usize).collect();
+        return (0..inflight).map(|index| (share(index), 1)).collect();
     }
-    let of_group = |group: u32| {
-        let all = inflight / groups + u32::from(group <= inflight % groups);
-        let windows = (0..all).step_by(chunk as usize);
-        windows.map(move |begin| (vec![group], chunk.min(all - begin) as usize))
+    let clients_of_group = |group: u32| {
+        let group_inflight = inflight / groups + u32::from(group <= inflight % groups);
+        let windows = (0..group_inflight).step_by(chunk as usize);
+        windows.map(move |offset| (vec![group], chunk.min(group_inflight - offset) as usize))
     };
-    (1..=groups).flat_map(of_group).collect()
+    (1..=groups).flat_map(clients_of_group).collect()
 }
 
 /// The pending result of a request to the leader.
@@ -192,7 +193,7 @@ enum PendingRequest {
 struct Operation {
     group: u32,
     /// The start of the first attempt. The latency thus includes rejected attempts and the wait for a leader.
-    begin: Instant,
+    started_at: Instant,
     /// The index of the node to which the request was sent.
     leader: usize,
     request: PendingRequest,
@@ -201,8 +202,8 @@ struct Operation {
 /// One client task, which keeps up to `window` operations in flight.
 struct Client {
     shared: Arc<Shared>,
-    /// The index of the [`Part`] in which this client records its results.
-    part: usize,
+    /// The index of the [`ResultBucket`] in which this client records its results.
+    bucket: usize,
     groups: std::iter::Cycle<std::vec::IntoIter<u32>>,
     window: usize,
     /// The pending operations, oldest first.
@@ -215,32 +216,32 @@ impl Client {
     async fn run(mut self) {
         loop {
             if !self.shared.is_in(Phase::Stop) {
-                self.fill();
+                self.fill_window();
             } else if self.in_flight.is_empty() {
                 return;
             }
             poll_fn(|context| self.poll_collect(context)).await;
             if let Some(&(group, _)) = self.retries.last() {
-                sleep(PAUSE).await;
+                sleep(RETRY_PAUSE).await;
                 self.shared.cluster.wait_for_leader(group).await;
             }
         }
     }
 
     /// Starts operations until the window is full, or until a group has no leader.
-    fn fill(&mut self) {
+    fn fill_window(&mut self) {
         let now = Instant::now();
         while self.in_flight.len() < self.window {
             let next = || (self.groups.next().expect("a client has a group"), now);
-            let (group, begin) = self.retries.pop().unwrap_or_else(next);
+            let (group, started_at) = self.retries.pop().unwrap_or_else(next);
             let Some(leader) = self.shared.cluster.leader(group) else {
-                self.retries.push((group, begin));
+                self.retries.push((group, started_at));
                 return;
             };
             let request = self.shared.submit(leader, GroupId(group));
             self.in_flight.push_back(Operation {
                 group,
-                begin,
+                started_at,
                 leader,
                 request,
             });
@@ -257,13 +258,13 @@ impl Client {
                 Poll::Ready(result) => result,
             };
             is_first = false;
-            let (group, begin) = (oldest.group, oldest.begin);
+            let (group, started_at) = (oldest.group, oldest.started_at);
             match result {
-                Ok(()) => self.shared.record(self.part, oldest),
+                Ok(()) => self.shared.record(self.bucket, oldest),
                 Err(error) => {
-                    let mut part = self.shared.parts[self.part].lock();
-                    *part.errors.entry(error).or_default() += 1;
-                    self.retries.push((group, begin));
+                    let mut bucket = self.shared.buckets[self.bucket].lock();
+                    *bucket.errors.entry(error).or_default() += 1;
+                    self.retries.push((group, started_at));
                 }
             }
             self.in_flight.pop_front();
@@ -294,28 +295,30 @@ impl Shared {
             PendingRequest::Propose(proposal) => {
                 let done = ready!(Pin::new(proposal).poll(context));
                 done.map(drop).map_err(|error| {
-                    let is_full = matches!(error, ProposeError::DiskFull);
-                    self.is_full.fetch_or(is_full, Ordering::Relaxed);
+                    let is_disk_full = matches!(error, ProposeError::DiskFull);
+                    self.is_disk_full.fetch_or(is_disk_full, Ordering::Relaxed);
                     error.to_string()
                 })
             }
             PendingRequest::Read(read) => {
                 let index = ready!(Pin::new(read).poll(context));
                 let machine = self.hosts[operation.leader].machine();
-                let look = || machine.peek(GroupId(operation.group), |_| ());
-                let found = index.map(|_| look()).map_err(|error| error.to_string());
+                let read_state = || machine.peek(GroupId(operation.group), |_| ());
+                let found = index
+                    .map(|_| read_state())
+                    .map_err(|error| error.to_string());
                 found.and_then(|found| found.ok_or_else(|| "the group is not here".to_owned()))
             }
         })
     }
 
-    fn record(&self, part: usize, operation: &Operation) {
+    fn record(&self, bucket: usize, operation: &Operation) {
         let end = Instant::now();
         self.done.fetch_add(1, Ordering::Relaxed);
         self.tracks.record(operation.group, operation.leader, end);
         if self.is_in(Phase::Measure) {
-            let nanos = (end - operation.begin).as_nanos();
-            self.parts[part].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // the histogram resizes itself
+            let nanos = (end - operation.started_at).as_nanos();
+            self.buckets[bucket].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // the histogram resizes itself
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::args::{GroupsBenchArgs, GroupsWorkload};
 const LOAD_SECONDS: Duration = Duration::from_secs(10);
 const IDLE_SECONDS: Duration = Duration::from_secs(30);
 /// Upper bound for the bytes that an entry occupies in the log in addition to its payload.
-const ENTRY_BYTES: u64 = 128;
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Upper bound for the time until all groups commit again after a node was killed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which the groups are polled while they recover.
@@ -99,7 +99,7 @@ pub(super) async fn run(
     put(&mut fields, "version", &env!("CARGO_PKG_VERSION"));
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     put(&mut fields, "kernel", &kernel.trim());
-    mebibytes(&mut fields, "rss_process_start_mib", resident_kib());
+    put_mebibytes(&mut fields, "rss_process_start_mib", resident_kib());
     let config = json!({
         "groups": plan.groups, "payload": plan.payload, "inflight": plan.inflight, "shards": plan.shards,
         "seconds": plan.seconds.as_secs_f64(), "warmup": plan.warmup.as_secs_f64(), "entries": plan.entries,
@@ -107,7 +107,7 @@ pub(super) async fn run(
     });
     put(&mut fields, "config", &config);
     let written_bytes = match workload {
-        GroupsWorkload::Restart => plan.entries * (u64::from(plan.payload) + ENTRY_BYTES),
+        GroupsWorkload::Restart => plan.entries * (u64::from(plan.payload) + ENTRY_OVERHEAD_BYTES),
         _ => 0,
     };
     let needed_bytes = 3 * (MARGIN_BYTES + written_bytes);
@@ -127,8 +127,8 @@ pub(super) async fn run(
     // An interruption waits for the lock. A node opens its data directory in a thread that cannot be cancelled, and that thread
     // would create the directory again after its removal.
     let interrupted = async { (interruption.await, plan.opening.lock().await) };
-    let mut line = tokio::select! {
-        line = measured => line?,
+    let mut summary = tokio::select! {
+        summary = measured => summary?,
         (error, _) = interrupted => return Err(error),
     };
     if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
@@ -142,9 +142,9 @@ pub(super) async fn run(
         && !errors.is_empty()
     {
         let errors = Value::Object(errors.clone());
-        line = format!("{line}; failed attempts: {errors}");
+        summary = format!("{summary}; failed attempts: {errors}");
     }
-    Ok((Value::Object(fields), line))
+    Ok((Value::Object(fields), summary))
 }
 
 fn put(fields: &mut Fields, name: &str, value: &impl Serialize) {
@@ -152,24 +152,24 @@ fn put(fields: &mut Fields, name: &str, value: &impl Serialize) {
     fields.insert(name.to_owned(), value);
 }
 
-fn seconds(fields: &mut Fields, name: &str, time: Duration) {
+fn put_seconds(fields: &mut Fields, name: &str, time: Duration) {
     put(fields, name, &Figure(time.as_secs_f64()));
 }
 
-fn mebibytes(fields: &mut Fields, name: &str, kib: u64) {
+fn put_mebibytes(fields: &mut Fields, name: &str, kib: u64) {
     put(fields, name, &Figure(count_f64(kib) / 1024.0));
 }
 
 fn record_setup(fields: &mut Fields, setup: &Setup) {
-    mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
-    seconds(
+    put_mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
+    put_seconds(
         fields,
         "setup_s",
         setup.opened + setup.started + setup.elected,
     );
-    seconds(fields, "setup_open_s", setup.opened);
-    seconds(fields, "setup_start_replicas_s", setup.started);
-    seconds(fields, "setup_elections_s", setup.elected);
+    put_seconds(fields, "setup_open_s", setup.opened);
+    put_seconds(fields, "setup_start_replicas_s", setup.started);
+    put_seconds(fields, "setup_elections_s", setup.elected);
 }
 
 /// Measures proposals or reads in a closed loop, which keeps a fixed number of operations in flight.
@@ -181,7 +181,7 @@ async fn load(
 ) -> Result<String, BenchError> {
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
-    let before = cluster.leaders_by_node();
+    let leaders_before = cluster.leaders_by_node();
     let load = Load::start(&cluster, kind, plan);
     sleep(plan.warmup).await;
     let begin = Sample::take(work.path(), cluster.syncs());
@@ -211,9 +211,9 @@ async fn load(
     let latency = Latency::of(&measurement.latency);
     put(fields, "latency_us", &latency);
     window.record(fields);
-    mebibytes(fields, "rss_mib", resident_kib());
+    put_mebibytes(fields, "rss_mib", resident_kib());
     put(fields, "errors", &measurement.errors);
-    put(fields, "leaders_before", &before);
+    put(fields, "leaders_before", &leaders_before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
     record_setup(fields, &setup);
     cluster.shut_down().await;
@@ -233,26 +233,26 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
     let resident = resident_kib();
     let window = end.since(&begin, 0.0);
     let groups = f64::from(plan.groups);
-    let each = count_f64(resident.saturating_sub(setup.resident_kib)) / groups;
+    let kib_per_group = count_f64(resident.saturating_sub(setup.resident_kib)) / groups;
     put(fields, "cpu_percent", &Figure(window.cpu_percent));
     // One percent of a core is 10,000 µs per second.
-    let cpu_each = window.cpu_percent * 1e4 / groups;
-    put(fields, "cpu_us_per_group_s", &Figure(cpu_each));
+    let cpu_us_per_group = window.cpu_percent * 1e4 / groups;
+    put(fields, "cpu_us_per_group_s", &Figure(cpu_us_per_group));
     put(
         fields,
         "loopback_bytes_per_s",
         &Figure(window.loopback_per_s),
     );
-    mebibytes(fields, "rss_mib", resident);
+    put_mebibytes(fields, "rss_mib", resident);
     put(fields, "replicas", &(plan.groups as usize * cluster::NODES));
-    seconds(fields, "settle_s", plan.warmup);
-    put(fields, "rss_per_group_kib", &Figure(each));
+    put_seconds(fields, "settle_s", plan.warmup);
+    put(fields, "rss_per_group_kib", &Figure(kib_per_group));
     put(fields, "leaders_after", &cluster.leaders_by_node());
     window.record(fields);
     record_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
-        "{:.2} % of one core, {:.0} bytes/s over the network, {:.0} MiB, {each:.1} KiB a group over its three replicas",
+        "{:.2} % of one core, {:.0} bytes/s over the network, {:.0} MiB, {kib_per_group:.1} KiB a group over its three replicas",
         window.cpu_percent,
         window.loopback_per_s,
         count_f64(resident) / 1024.0,
@@ -261,26 +261,26 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
 
 /// Quantiles of a few durations, in milliseconds.
 #[derive(Serialize)]
-struct Spread {
+struct Quantiles {
     p50: Figure,
     p99: Figure,
     min: Figure,
     max: Figure,
 }
 
-impl Spread {
+impl Quantiles {
     fn of(mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
-        let at = |percent: usize| {
+        let percentile = |percent: usize| {
             let last = times.len().checked_sub(1);
             let time = last.map(|last| times[(last * percent + 50) / 100]);
             Figure(time.map_or(f64::NAN, |time| time.as_secs_f64() * 1e3))
         };
         Self {
-            p50: at(50),
-            p99: at(99),
-            min: at(0),
-            max: at(100),
+            p50: percentile(50),
+            p99: percentile(99),
+            min: percentile(0),
+            max: percentile(100),
         }
     }
 }
@@ -289,58 +289,64 @@ impl Spread {
 async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String, BenchError> {
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
-    let before = cluster.leaders_by_node();
-    let everywhere = Plan {
+    let leaders_before = cluster.leaders_by_node();
+    let plan_for_all_groups = Plan {
         inflight: plan.inflight.max(plan.groups), // at least one for each group
         ..plan.clone()
     };
-    let load = Load::start(&cluster, Kind::Propose, &everywhere);
+    let load = Load::start(&cluster, Kind::Propose, &plan_for_all_groups);
     sleep(plan.warmup).await;
     load.measure();
     sleep(Duration::from_secs(1)).await;
     let victim = plan.victim.or(cluster.leader(1)).unwrap_or_default();
-    let led = (1..=plan.groups).filter(|&group| cluster.leader(group) == Some(victim));
-    let led: Vec<u32> = led.collect();
-    let died = load.tracks.begin(victim);
+    let affected_groups = (1..=plan.groups).filter(|&group| cluster.leader(group) == Some(victim));
+    let affected_groups: Vec<u32> = affected_groups.collect();
+    let killed_at = load.tracks.begin(victim);
     let closing = tokio::spawn({
         let cluster = Arc::clone(&cluster);
         async move {
             cluster.kill(victim).await;
-            died.elapsed()
+            killed_at.elapsed()
         }
     });
-    let (mut leaderless, mut elections) = (led.clone(), Vec::new());
+    let (mut leaderless, mut elections) = (affected_groups.clone(), Vec::new());
     loop {
-        let has_recovered = led.iter().all(|&group| load.tracks.first(group).is_some());
+        let has_recovered = affected_groups
+            .iter()
+            .all(|&group| load.tracks.first(group).is_some());
         leaderless.retain(|&group| cluster.leader(group).is_none());
         // Each group that has found a leader since the last poll gets the current time.
-        elections.resize(led.len() - leaderless.len(), died.elapsed());
-        if has_recovered || died.elapsed() >= RECOVERY_TIMEOUT {
+        elections.resize(
+            affected_groups.len() - leaderless.len(),
+            killed_at.elapsed(),
+        );
+        if has_recovered || killed_at.elapsed() >= RECOVERY_TIMEOUT {
             break;
         }
         sleep(POLL_PERIOD).await;
     }
-    let recovered = died.elapsed();
+    let recovered = killed_at.elapsed();
     sleep(Duration::from_secs(1)).await;
     load.tracks.end();
     load.stop();
     let measurement = load.finish().await;
     let closed = closing.await.map_or(f64::NAN, |time| time.as_secs_f64());
     put(fields, "host_close_ms", &Figure(closed * 1e3));
-    put(fields, "new_leader_ms", &Spread::of(elections));
+    put(fields, "new_leader_ms", &Quantiles::of(elections));
     let tracks = &measurement.tracks;
-    let outages: Vec<Duration> = led
+    let outages: Vec<Duration> = affected_groups
         .iter()
         .filter_map(|&group| tracks.first(group))
         .collect();
-    let gaps = |is_led: bool| {
-        let groups = (1..=plan.groups).filter(|group| led.binary_search(group).is_ok() == is_led);
-        Spread::of(groups.map(|group| tracks.gap(group)).collect())
+    let gaps = |is_affected: bool| {
+        let groups = (1..=plan.groups)
+            .filter(|group| affected_groups.binary_search(group).is_ok() == is_affected);
+        Quantiles::of(groups.map(|group| tracks.gap(group)).collect())
     };
-    put(fields, "affected_groups", &led.len());
-    let unrecovered = led.len() - outages.len();
+    put(fields, "affected_groups", &affected_groups.len());
+    let unrecovered = affected_groups.len() - outages.len();
     put(fields, "unrecovered_groups", &unrecovered);
-    let (outages, others) = (Spread::of(outages), gaps(false));
+    let (outages, others) = (Quantiles::of(outages), gaps(false));
     put(fields, "recovery_ms", &outages);
     put(fields, "affected_commit_gap_ms", &gaps(true));
     put(fields, "unaffected_commit_gap_ms", &others);
@@ -349,9 +355,9 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         "all_recovered_ms",
         &Figure(recovered.as_secs_f64() * 1e3),
     );
-    put(fields, "inflight_used", &everywhere.inflight);
+    put(fields, "inflight_used", &plan_for_all_groups.inflight);
     put(fields, "errors", &measurement.errors);
-    put(fields, "leaders_before", &before);
+    put(fields, "leaders_before", &leaders_before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
     record_setup(fields, &setup);
     cluster.shut_down().await;
@@ -362,7 +368,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     }
     Ok(format!(
         "{} groups lost their leader, and committed again after {:.0} ms (p50), {:.0} ms (p99); the others paused for {:.0} ms (p99)",
-        led.len(),
+        affected_groups.len(),
         outages.p50.0,
         outages.p99.0,
         others.p99.0
@@ -375,31 +381,31 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let cluster = Arc::new(cluster);
     let begin = Instant::now();
     let load = Load::start(&cluster, Kind::Propose, plan);
-    load.until(plan.entries).await?;
+    load.wait_for_completions(plan.entries).await?;
     load.stop();
     let measurement = load.finish().await;
-    seconds(fields, "write_s", begin.elapsed());
+    put_seconds(fields, "write_s", begin.elapsed());
     let begin = Instant::now();
     cluster.shut_down().await;
     drop(cluster);
-    seconds(fields, "close_s", begin.elapsed());
+    put_seconds(fields, "close_s", begin.elapsed());
     let (allocated, apparent) = super::measure::disk_usage(work.path());
     let mut files = 0_u64;
     for_each_file(work.path(), &mut |_| files += 1);
-    let before = Sample::take(work.path(), 0);
+    let start_sample = Sample::take(work.path(), 0);
     let begin = Instant::now();
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
     let ready = cluster.probe(plan.payload, begin).await?;
-    let all = begin.elapsed();
+    let ready_time = begin.elapsed();
     let after = Sample::take(work.path(), cluster.syncs());
-    after.since(&before, 0.0).record(fields);
+    after.since(&start_sample, 0.0).record(fields);
     let recovered = cluster.entries();
-    seconds(fields, "ready_s", all);
-    seconds(fields, "hosts_open_s", setup.opened);
-    seconds(fields, "replicas_started_s", setup.started);
-    seconds(fields, "leaders_s", setup.elected);
-    put(fields, "group_ready_ms", &Spread::of(ready));
+    put_seconds(fields, "ready_s", ready_time);
+    put_seconds(fields, "hosts_open_s", setup.opened);
+    put_seconds(fields, "replicas_started_s", setup.started);
+    put_seconds(fields, "leaders_s", setup.elected);
+    put(fields, "group_ready_ms", &Quantiles::of(ready));
     put(fields, "entries_written", &measurement.done);
     put(fields, "entries_recovered", &recovered);
     put(fields, "write_errors", &measurement.errors);
@@ -407,7 +413,7 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     put(fields, "log_files", &files);
     put(fields, "log_bytes", &apparent);
     put(fields, "log_bytes_allocated", &allocated);
-    mebibytes(fields, "rss_mib", resident_kib());
+    put_mebibytes(fields, "rss_mib", resident_kib());
     cluster.shut_down().await;
     if recovered < measurement.done {
         return Err(BenchError::Wrong {
@@ -419,11 +425,11 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let groups = plan.groups;
     Ok(format!(
         "{groups} groups committed again {:.3} s after the start, with {recovered} entries",
-        all.as_secs_f64()
+        ready_time.as_secs_f64()
     ))
 }
 
-/// Returns the data directory of the node at position `at`.
-fn node_dir(work: &Path, at: usize) -> std::path::PathBuf {
-    work.join((at + 1).to_string())
+/// Returns the data directory of the node at this position.
+fn node_dir(work: &Path, position: usize) -> std::path::PathBuf {
+    work.join((position + 1).to_string())
 }

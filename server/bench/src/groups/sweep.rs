@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::super::page::{Axis, Curve, figures};
+use super::super::page::{Axis, Curve, html_page};
 use super::super::plot::figure_table;
 use super::super::work_dir::WorkDir;
 use super::super::{BenchError, Stop, stored};
@@ -116,53 +116,59 @@ impl Cells {
         let names = self.columns().iter().map(|(name, ..)| *name);
         let mut table = figure_table(["groups", "in flight"].into_iter().chain(names));
         for run in &self.runs {
-            let place = ["/config/groups", "/config/inflight"].map(|at| number(run, at, 1.0));
-            let place = place.map(|number| format!("{number:.0}"));
+            let parameters =
+                ["/config/groups", "/config/inflight"].map(|pointer| number(run, pointer, 1.0));
+            let parameters = parameters.map(|number| format!("{number:.0}"));
             let figures = self.columns().iter();
-            let figures = figures.map(|(_, at, unit)| readable(number(run, at, *unit)));
-            table.add_row(place.into_iter().chain(figures));
+            let figures = figures.map(|(_, pointer, unit)| readable(number(run, pointer, *unit)));
+            table.add_row(parameters.into_iter().chain(figures));
         }
         table.to_string()
     }
 
     /// Renders the results as an HTML page. The x-axis shows the operations in flight, or the groups if only those vary.
     pub fn page(&self) -> Result<String, BenchError> {
-        let of = |at| {
-            let mut all: Vec<f64> = self.runs.iter().map(|run| number(run, at, 1.0)).collect();
+        let distinct_values = |pointer| {
+            let mut all: Vec<f64> = self
+                .runs
+                .iter()
+                .map(|run| number(run, pointer, 1.0))
+                .collect();
             all.sort_by(f64::total_cmp);
             all.dedup();
             all
         };
         let (groups, inflight) = ("/config/groups", "/config/inflight");
-        // `over` is the JSON pointer to the x-value, and `by` the pointer to the value that selects a curve.
-        let (axis, over, by, unit) = if of(inflight).len() > 1 {
+        // `x_pointer` is the JSON pointer to the x-value, and `curve_pointer` the pointer to the value that selects a curve.
+        let (axis, x_pointer, curve_pointer, unit) = if distinct_values(inflight).len() > 1 {
             (Axis("operations in flight"), inflight, groups, "groups")
         } else {
             (Axis("groups"), groups, inflight, "in flight")
         };
-        let names = of(by);
-        let curve = |name: &f64, (_, at, scale): &Column| {
+        let curve_values = distinct_values(curve_pointer);
+        let curve = |name: &f64, (_, pointer, scale): &Column| {
             let runs = self.runs.iter();
-            let runs = runs.filter(|run| (number(run, by, 1.0) - name).abs() < 0.5);
-            let points = runs.map(|run| (number(run, over, 1.0), number(run, at, *scale)));
+            let runs = runs.filter(|run| (number(run, curve_pointer, 1.0) - name).abs() < 0.5);
+            let points =
+                runs.map(|run| (number(run, x_pointer, 1.0), number(run, pointer, *scale)));
             Curve {
                 name: format!("{name:.0} {unit}"),
                 points: points.filter(|point| point.1 > 0.0).collect(),
             }
         };
         let charts = self.columns().iter().map(|column| {
-            let curves = names.iter().map(|name| curve(name, column));
+            let curves = curve_values.iter().map(|name| curve(name, column));
             (column.0, curves.collect())
         });
         let title = format!("multiraft bench {}", self.workload.name());
         let table = self.table();
-        figures(&title, axis, charts.collect(), &table, &self.runs)
+        html_page(&title, axis, charts.collect(), &table, &self.runs)
     }
 }
 
-/// Returns the number at the JSON pointer `at` divided by `unit`, or NaN if it is missing.
-fn number(run: &Value, at: &str, unit: f64) -> f64 {
-    let found = run.pointer(at).and_then(Value::as_f64);
+/// Returns the number at this JSON pointer divided by `unit`, or NaN if it is missing.
+fn number(run: &Value, pointer: &str, unit: f64) -> f64 {
+    let found = run.pointer(pointer).and_then(Value::as_f64);
     found.map_or(f64::NAN, |number| number / unit)
 }
 

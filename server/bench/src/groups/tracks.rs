@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The commit times of each group. All times are nanoseconds since `epoch`.
+/// The commit times of each group. All times are nanoseconds since `origin`.
 pub(super) struct Tracks {
-    epoch: Instant,
+    origin: Instant,
     /// The time at which the node at position `victim` was killed, or zero if none was.
-    died: AtomicU64,
+    killed_at: AtomicU64,
     victim: AtomicU64,
     groups: Vec<Track>,
 }
@@ -23,22 +23,22 @@ struct Track {
 impl Tracks {
     pub fn new(groups: u32) -> Self {
         Self {
-            epoch: Instant::now(),
-            died: AtomicU64::new(0),
+            origin: Instant::now(),
+            killed_at: AtomicU64::new(0),
             victim: AtomicU64::new(0),
             groups: (0..=groups).map(|_| Track::default()).collect(),
         }
     }
 
     fn nanos(&self, at: Instant) -> u64 {
-        u64::try_from((at - self.epoch).as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from((at - self.origin).as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Records that the node at position `victim` is killed at this moment, and returns the moment.
     pub fn begin(&self, victim: usize) -> Instant {
         let now = Instant::now();
         self.victim.store(victim as u64, Ordering::Relaxed);
-        self.died.store(self.nanos(now), Ordering::Release);
+        self.killed_at.store(self.nanos(now), Ordering::Release);
         now
     }
 
@@ -46,7 +46,7 @@ impl Tracks {
     pub fn record(&self, group: u32, leader: usize, at: Instant) {
         let (track, at) = (&self.groups[group as usize], self.nanos(at));
         let last = track.last.swap(at, Ordering::Relaxed);
-        if self.died.load(Ordering::Acquire) == 0 {
+        if self.killed_at.load(Ordering::Acquire) == 0 {
             return;
         }
         if leader as u64 != self.victim.load(Ordering::Relaxed)
@@ -63,12 +63,12 @@ impl Tracks {
 
     /// Ends the measurement. The time since each group's latest commit counts as a gap too.
     pub fn end(&self) {
-        let (now, died) = (
+        let (now, killed_at) = (
             self.nanos(Instant::now()),
-            self.died.load(Ordering::Relaxed),
+            self.killed_at.load(Ordering::Relaxed),
         );
         for track in &self.groups {
-            let last = track.last.load(Ordering::Relaxed).max(died);
+            let last = track.last.load(Ordering::Relaxed).max(killed_at);
             track
                 .gap
                 .fetch_max(now.saturating_sub(last), Ordering::Relaxed);
@@ -78,7 +78,7 @@ impl Tracks {
     /// Returns the time from the kill until the group's first commit at another node, or `None` if it has had none.
     pub fn first(&self, group: u32) -> Option<Duration> {
         let first = self.groups[group as usize].first.load(Ordering::Relaxed);
-        let since = first.checked_sub(self.died.load(Ordering::Relaxed))?;
+        let since = first.checked_sub(self.killed_at.load(Ordering::Relaxed))?;
         (first > 0).then(|| Duration::from_nanos(since))
     }
 

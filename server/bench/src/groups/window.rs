@@ -83,8 +83,8 @@ impl Window {
         put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));
         put(fields, "cpu_sys_s", &Figure(system / TICKS_PER_S));
         let all: f64 = self.machine_ticks.iter().sum();
-        let [_, _, _, idle, waiting, _, _, steal] = self.machine_ticks;
-        let busy = all - idle - waiting - steal;
+        let [_, _, _, idle, io_wait, _, _, steal] = self.machine_ticks;
+        let busy = all - idle - io_wait - steal;
         let percent = |ticks: f64| Figure(ticks.max(0.0) / all * 100.0);
         let machine = json!({
             "busy_percent": percent(busy),
@@ -138,13 +138,13 @@ fn counters<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N]
 }
 
 fn increase<const N: usize>(before: [u64; N], after: [u64; N]) -> [f64; N] {
-    std::array::from_fn(|at| count_f64(after[at].saturating_sub(before[at])))
+    std::array::from_fn(|index| count_f64(after[index].saturating_sub(before[index])))
 }
 
 /// Returns the total number of context switches of this process's threads.
 fn switches() -> u64 {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten();
-    let of = |status: &str| {
+    let switches_of_thread = |status: &str| {
         let names = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];
         names
             .iter()
@@ -152,5 +152,7 @@ fn switches() -> u64 {
             .sum::<u64>()
     };
     let files = tasks.flatten().map(|task| task.path().join("status"));
-    files.map(|file| of(&file.to_string_lossy())).sum()
+    files
+        .map(|file| switches_of_thread(&file.to_string_lossy()))
+        .sum()
 }

@@ -82,8 +82,8 @@ pub struct TenantsArgs {
 }
 
 fn parse_rate(text: &str) -> Result<f64, &'static str> {
-    let is_sound = |rate: &f64| *rate == 0.0 || (1e-6..=1e6).contains(rate);
-    (text.parse().ok().filter(is_sound)).ok_or("write 0, or a number from 0.000001 to 1000000")
+    let is_valid = |rate: &f64| *rate == 0.0 || (1e-6..=1e6).contains(rate);
+    (text.parse().ok().filter(is_valid)).ok_or("write 0, or a number from 0.000001 to 1000000")
 }
 
 impl TenantsArgs {

@@ -30,11 +30,16 @@ impl LogCounters {
     /// Returns the entries per fsync since `before`. A node whose counters have fallen has restarted, and is left out.
     pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
         let growth = self.0.iter().filter_map(|(id, now)| {
-            let then = before.0.get(id)?;
-            now.0.checked_sub(then.0).zip(now.1.checked_sub(then.1))
+            let earlier = before.0.get(id)?;
+            now.0
+                .checked_sub(earlier.0)
+                .zip(now.1.checked_sub(earlier.1))
         });
-        let (entries, fsyncs) = growth.fold((0.0, 0.0), |sum, own| {
-            (sum.0 + count_f64(own.0), sum.1 + count_f64(own.1))
+        let (entries, fsyncs) = growth.fold((0.0, 0.0), |sum, node_growth| {
+            (
+                sum.0 + count_f64(node_growth.0),
+                sum.1 + count_f64(node_growth.1),
+            )
         });
         (fsyncs > 0.0).then_some(Figure(entries / fsyncs))
     }

@@ -24,7 +24,7 @@ pub(super) struct Search {
 ///
 /// The number starts at an eighth of `max`, doubles up to `max`, and is bisected after the first failure. It starts low, because
 /// an overload in the first run would distort the later ones.
-fn next(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> {
+fn next_tenant_count(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> {
     match failed {
         None => (passed < max).then(|| (2 * passed).clamp(max.div_ceil(8), max)),
         Some(failed) => {
@@ -44,7 +44,7 @@ impl Search {
             exceeded_at: None,
             runs: Vec::new(),
         };
-        while let Some(tenants) = next(search.capacity, search.exceeded_at, max) {
+        while let Some(tenants) = next_tenant_count(search.capacity, search.exceeded_at, max) {
             let report = match measure(tenants).await {
                 // Overloaded servers can fail during the setup.
                 Err(error) if search.capacity > 0 => {
@@ -60,8 +60,8 @@ impl Search {
                     "a run of --find-capacity has no write: raise --writes or --seconds",
                 ));
             }
-            let shown = p99.map_or("unknown".to_owned(), |p99| format!("{p99:.1?}"));
-            eprintln!("tenants: {tenants}, write p99: {shown}, failures: {failures}");
+            let p99_text = p99.map_or("unknown".to_owned(), |p99| format!("{p99:.1?}"));
+            eprintln!("tenants: {tenants}, write p99: {p99_text}, failures: {failures}");
             if failures == 0 && p99 <= Some(bound) {
                 search.capacity = tenants;
             } else {
@@ -96,7 +96,7 @@ mod tests {
             .flat_map(|max| (0..=max).map(move |at| (max, at)))
         {
             let (mut passed, mut failed, mut runs) = (0, None, 0);
-            while let Some(tenants) = next(passed, failed, max) {
+            while let Some(tenants) = next_tenant_count(passed, failed, max) {
                 runs += 1;
                 assert!(runs <= 10 && (1..=max).contains(&tenants));
                 if tenants <= capacity {

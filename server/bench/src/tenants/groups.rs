@@ -13,9 +13,9 @@ use super::{TenantsArgs, WHAT, progress};
 use crate::internal::Error;
 
 /// Upper bound for the groups that one request creates.
-const CREATED_AT_ONCE: usize = 500;
+const MAX_GROUPS_PER_REQUEST: usize = 500;
 /// Upper bound for the concurrent deletions.
-const DELETED_AT_ONCE: usize = 32;
+const MAX_CONCURRENT_DELETIONS: usize = 32;
 
 /// Returns the ids of the tenants' groups, from `--first-group` on, after checking that each serves a read.
 ///
@@ -73,7 +73,7 @@ impl Scratch {
             .collect();
         let mut ids = Vec::new();
         if let Some(directory) = &self.directory {
-            for names in names.chunks(CREATED_AT_ONCE) {
+            for names in names.chunks(MAX_GROUPS_PER_REQUEST) {
                 self.names.extend_from_slice(names);
                 let request = CreateGroupsRequest {
                     names: names.to_vec(),
@@ -109,7 +109,7 @@ impl Scratch {
     pub async fn delete(self) -> Result<(), Error> {
         let bar = progress("deleting scratch groups", self.names.len() as u64);
         let scratch = Arc::new(self);
-        for names in scratch.names.chunks(DELETED_AT_ONCE) {
+        for names in scratch.names.chunks(MAX_CONCURRENT_DELETIONS) {
             let mut deletions = JoinSet::new();
             for name in names {
                 deletions.spawn(Arc::clone(&scratch).delete_one(name.clone()));

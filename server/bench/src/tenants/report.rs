@@ -37,14 +37,14 @@ struct Problems {
 }
 
 impl Tally {
-    pub fn measure_from(&self, from: Instant) {
-        self.from.get_or_init(|| from);
+    pub fn measure_from(&self, start: Instant) {
+        self.from.get_or_init(|| start);
     }
 
-    /// Records the latency of a call or watch event, from its scheduled time `due` until now.
-    pub fn record(&self, what: &'static str, due: Instant) {
-        if self.from.get().is_some_and(|from| due >= *from) {
-            let nanos = u64::try_from(due.elapsed().as_nanos()).unwrap_or(u64::MAX);
+    /// Records the latency of a call or watch event, from its scheduled time `scheduled_at` until now.
+    pub fn record(&self, what: &'static str, scheduled_at: Instant) {
+        if self.from.get().is_some_and(|from| scheduled_at >= *from) {
+            let nanos = u64::try_from(scheduled_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
             let mut latencies = self.latencies.lock();
             *latencies.entry(what).or_insert_with(new_histogram) += nanos;
         }
@@ -193,7 +193,7 @@ impl Report {
         let charts = vec![("latency, µs", curves.collect())];
         // The table can quote a server's error message, so it is escaped for HTML.
         let table = self.table().replace('&', "&amp;").replace('<', "&lt;");
-        page::figures(
+        page::html_page(
             "multiraft bench tenants",
             Axis(AXIS),
             charts,

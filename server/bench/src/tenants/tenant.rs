@@ -62,7 +62,7 @@ pub(super) struct Tenant {
     /// The connections: a single one, or one for each kind with `--client-per-kind`.
     pub clients: Vec<Mutex<Client>>,
     /// The origin of timestamps. Each value starts with the scheduled time of its write, in nanoseconds since this instant.
-    pub epoch: Instant,
+    pub time_origin: Instant,
     /// The tenant's index, from 0.
     number: u32,
     /// The tenant's group, with `--isolation group`.
@@ -70,7 +70,7 @@ pub(super) struct Tenant {
     options: Options,
     next_endpoint: AtomicUsize,
     /// The revision that was current at the previous compaction. The next compaction discards the history before it.
-    compactable: AtomicI64,
+    next_compaction_revision: AtomicI64,
 }
 
 impl Tenant {
@@ -83,16 +83,18 @@ impl Tenant {
         tally: Arc<Tally>,
     ) -> Result<Arc<Self>, Error> {
         if args.isolation == Isolation::Cluster {
-            let each = options.endpoints.len() / args.tenants as usize;
-            options.endpoints = options.endpoints[number as usize * each..][..each].to_vec();
+            let endpoints_per_tenant = options.endpoints.len() / args.tenants as usize;
+            options.endpoints = options.endpoints[number as usize * endpoints_per_tenant..]
+                [..endpoints_per_tenant]
+                .to_vec();
         }
         let mut tenant = Self {
             objects: (0..args.keys).map(|_| Object::default()).collect(),
             clients: Vec::new(),
-            epoch: Instant::now(),
+            time_origin: Instant::now(),
             // The first endpoint is random, so only some tenants are connected to their group's leader.
             next_endpoint: rand::random_range(0..options.endpoints.len()).into(),
-            compactable: AtomicI64::new(0),
+            next_compaction_revision: AtomicI64::new(0),
             args,
             tally,
             number,
@@ -171,11 +173,11 @@ impl Tenant {
         self.clients[kind % self.clients.len()].lock().clone()
     }
 
-    /// Returns a put of a random value, which starts with the write's scheduled time `due`.
-    fn put(&self, object: usize, due: Instant) -> RequestOp {
+    /// Returns a put of a random value, which starts with the write's scheduled time `scheduled_at`.
+    fn put(&self, object: usize, scheduled_at: Instant) -> RequestOp {
         let mut value = vec![0; self.args.value_size as usize];
         rand::rng().fill_bytes(&mut value);
-        let nanos = u64::try_from((due - self.epoch).as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from((scheduled_at - self.time_origin).as_nanos()).unwrap_or(u64::MAX);
         value[..8].copy_from_slice(&nanos.to_le_bytes());
         let put = PutRequest {
             key: self.key(object),
@@ -195,12 +197,12 @@ impl Tenant {
 
     /// Writes each object once.
     async fn fill(&self) -> Result<(), Status> {
-        let (client, step) = (
+        let (client, batch_size) = (
             self.client(0),
             FILL_KEYS.min(FILL_BYTES / self.args.value_size as usize),
         );
-        for first in (0..self.objects.len()).step_by(step) {
-            let objects = first..self.objects.len().min(first + step);
+        for first in (0..self.objects.len()).step_by(batch_size) {
+            let objects = first..self.objects.len().min(first + batch_size);
             let txn = TxnRequest {
                 success: objects
                     .clone()
@@ -247,41 +249,43 @@ impl Tenant {
             Call::Compact if self.args.compact_every == 0 => f64::INFINITY,
             Call::Compact => self.args.compact_every.into(),
         };
-        let (mut due, mut calls) = (Instant::now(), JoinSet::new());
-        // Each pause is the mean pause times `share`. Compactions are periodic after a random first pause. The other calls are a
-        // Poisson process, whose pauses are exponentially distributed.
-        let mut share: f64 = rand::random();
+        let (mut scheduled_at, mut calls) = (Instant::now(), JoinSet::new());
+        // Each pause is the mean pause times `pause_factor`. Compactions are periodic after a random first pause. The other calls
+        // are a Poisson process, whose pauses are exponentially distributed.
+        let mut pause_factor: f64 = rand::random();
         loop {
             if call != Call::Compact {
-                share = -(1.0 - rand::random::<f64>()).ln();
+                pause_factor = -(1.0 - rand::random::<f64>()).ln();
             }
-            match Duration::try_from_secs_f64(mean_seconds * std::mem::replace(&mut share, 1.0)) {
-                Ok(pause) if due + pause < end => due += pause,
+            match Duration::try_from_secs_f64(
+                mean_seconds * std::mem::replace(&mut pause_factor, 1.0),
+            ) {
+                Ok(pause) if scheduled_at + pause < end => scheduled_at += pause,
                 Ok(_) | Err(_) => break,
             }
-            sleep_until(due).await;
+            sleep_until(scheduled_at).await;
             while calls.try_join_next().is_some() {}
-            calls.spawn(Arc::clone(&self).attempt(call, due));
+            calls.spawn(Arc::clone(&self).attempt(call, scheduled_at));
         }
         calls.join_all().await;
     }
 
     /// Makes one call on a random object, and records its latency or its failure.
-    async fn attempt(self: Arc<Self>, call: Call, due: Instant) {
+    async fn attempt(self: Arc<Self>, call: Call, scheduled_at: Instant) {
         let object = rand::random_range(0..self.objects.len());
-        let done = timeout(CALL_TIMEOUT, self.call(call, object, due)).await;
+        let done = timeout(CALL_TIMEOUT, self.call(call, object, scheduled_at)).await;
         match done.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in 10 s"))) {
-            Ok(()) => self.tally.record(call.name(), due),
+            Ok(()) => self.tally.record(call.name(), scheduled_at),
             Err(status) => self.tally.fail(self.describe(&status)),
         }
     }
 
-    async fn call(&self, call: Call, object: usize, due: Instant) -> Result<(), Status> {
+    async fn call(&self, call: Call, object: usize, scheduled_at: Instant) -> Result<(), Status> {
         let client = self.client(object);
         let (range, count) = match call {
-            Call::Write => return self.update(&client, object, due).await,
+            Call::Write => return self.update(&client, object, scheduled_at).await,
             Call::Compact => {
-                let revision = self.compactable.swap(self.revision(), Relaxed);
+                let revision = self.next_compaction_revision.swap(self.revision(), Relaxed);
                 if revision > 0 && revision < self.revision() {
                     let compaction = CompactionRequest {
                         revision,
@@ -312,7 +316,12 @@ impl Tenant {
     }
 
     /// Updates an object with compare-and-swap. Like an API server, it retries after a conflict.
-    async fn update(&self, client: &Client, object: usize, due: Instant) -> Result<(), Status> {
+    async fn update(
+        &self,
+        client: &Client,
+        object: usize,
+        scheduled_at: Instant,
+    ) -> Result<(), Status> {
         let written = &self.objects[object].written;
         loop {
             let txn = TxnRequest {
@@ -322,7 +331,7 @@ impl Tenant {
                     target_union: Some(TargetUnion::ModRevision(written.load(Relaxed))),
                     ..Compare::default()
                 }],
-                success: vec![self.put(object, due)],
+                success: vec![self.put(object, scheduled_at)],
                 failure: vec![RequestOp {
                     request: Some(request_op::Request::RequestRange(self.get(object))),
                 }],

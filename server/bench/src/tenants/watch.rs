@@ -71,8 +71,8 @@ impl Watches {
             WatchRequest { request_union }
         };
         let creates: Vec<_> = self.kinds.iter().zip(1..).map(create).collect();
-        let (sender, further) = mpsc::channel(1);
-        let requests = tokio_stream::iter(creates).chain(ReceiverStream::new(further));
+        let (sender, later_requests) = mpsc::channel(1);
+        let requests = tokio_stream::iter(creates).chain(ReceiverStream::new(later_requests));
         let client = self.tenant.clients[self.connection].lock().clone();
         let mut request = self.tenant.request(&client, requests);
         // Require a leader, so that a partitioned member ends the stream.
@@ -139,12 +139,14 @@ fn check_event(tenant: &Tenant, event: &Event) -> Option<i64> {
         .object_of(&kv.key)?
         .seen
         .swap(kv.mod_revision, Relaxed);
-    let due = Duration::from_nanos(u64::from_le_bytes(*kv.value.first_chunk()?));
-    tenant.tally.record("event", tenant.epoch.checked_add(due)?);
+    let scheduled_offset = Duration::from_nanos(u64::from_le_bytes(*kv.value.first_chunk()?));
+    tenant
+        .tally
+        .record("event", tenant.time_origin.checked_add(scheduled_offset)?);
     // The previous value is missing if it was compacted.
-    let follows = event
+    let is_in_sequence = event
         .prev_kv
         .as_ref()
         .is_none_or(|previous| previous.mod_revision == last);
-    (follows && last < kv.mod_revision).then_some(kv.mod_revision)
+    (is_in_sequence && last < kv.mod_revision).then_some(kv.mod_revision)
 }

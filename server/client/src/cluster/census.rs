@@ -16,46 +16,46 @@ pub async fn all_statuses(
     what: &'static str,
     options: &Options,
 ) -> Result<(BTreeMap<u32, StatusResponse>, BTreeSet<u32>), Error> {
-    let (mut nodes, mut silent, mut open) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let (mut nodes, mut silent, mut unqueried) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
     if let Some(directory) = Directory::if_any(what, options).await {
         silent.extend(directory.peers().iter().map(|peer| peer.node_id));
         let statuses = directory.statuses(&[]).await?;
         nodes.extend(statuses.into_iter().map(|node| (node.node_id, node)));
     } else {
         // The node id of an endpoint is not known yet, and 0 stands for that.
-        open.extend(options.endpoints.iter().map(|given| (0, given.clone())));
+        unqueried.extend(options.endpoints.iter().map(|given| (0, given.clone())));
     }
-    while !open.is_empty() {
-        let (id, endpoint) = open.remove(0);
+    while !unqueried.is_empty() {
+        let (id, endpoint) = unqueried.remove(0);
         if nodes.contains_key(&id) {
             continue;
         }
-        let ask = async {
+        let query = async {
             let client = Client::connect_named(&endpoint, options).await?;
             client.status(&[]).await
         };
-        match ask.await {
+        match query.await {
             // This node has already responded at another address.
             Ok(node) if nodes.contains_key(&node.node_id) => {}
             Ok(node) => {
                 for peer in &node.peers {
                     silent.insert(peer.node_id);
                     if !peer.api_address.is_empty() {
-                        open.push((peer.node_id, peer.api_address.clone()));
+                        unqueried.push((peer.node_id, peer.api_address.clone()));
                     }
                 }
                 nodes.insert(node.node_id, node);
             }
-            Err(failure) if nodes.is_empty() && open.is_empty() => return Err(failure),
+            Err(failure) if nodes.is_empty() && unqueried.is_empty() => return Err(failure),
             Err(failure) => options.warn(Warning::Failed(failure)),
         }
     }
     // An invitation is a placeholder member whose node may not run yet. Without an API address, it does not count as silent.
-    let is_unstarted = |id| {
+    let is_unstarted_invitation = |id| {
         let mut peers = nodes.values().flat_map(|node| &node.peers);
         Invitation::of(id).is_some()
             && peers.all(|peer| peer.node_id != id || peer.api_address.is_empty())
     };
-    silent.retain(|id| !nodes.contains_key(id) && !is_unstarted(*id));
+    silent.retain(|id| !nodes.contains_key(id) && !is_unstarted_invitation(*id));
     Ok((nodes, silent))
 }

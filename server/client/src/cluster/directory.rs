@@ -26,7 +26,7 @@ pub struct Directory {
 impl Directory {
     /// Connects to the first endpoint that responds. That node has to be enrolled.
     pub async fn connect(what: &'static str, options: &Options) -> Result<Self, Error> {
-        Self::first(what, options).await.map_err(|failure| match failure {
+        Self::connect_to_first(what, options).await.map_err(|failure| match failure {
             Error::Status { ref endpoint, .. } if failure.is_without_directory() => Error::Refused {
                 what,
                 message: format!(
@@ -49,7 +49,7 @@ impl Directory {
                 Some(Code::PermissionDenied | Code::Unauthenticated)
             )
         };
-        match Self::first(what, options).await {
+        match Self::connect_to_first(what, options).await {
             Ok(directory) => Ok(Some(directory)),
             Err(failure) if failure.is_without_directory() || is_forbidden(&failure) => Ok(None),
             Err(failure) => Err(failure),
@@ -58,13 +58,13 @@ impl Directory {
 
     /// Like [`Self::find`], for an operation that only uses the directory to reach nodes. Any failure silently gives `None`.
     pub async fn if_any(what: &'static str, options: &Options) -> Option<Self> {
-        let mut directory = Self::first(what, &options.quiet()).await.ok()?;
+        let mut directory = Self::connect_to_first(what, &options.quiet()).await.ok()?;
         directory.options = options.clone();
         Some(directory)
     }
 
     /// Connects through the first endpoint that responds. A node without a directory ends the search.
-    async fn first(what: &'static str, options: &Options) -> Result<Self, Error> {
+    async fn connect_to_first(what: &'static str, options: &Options) -> Result<Self, Error> {
         let mut failover = Failover::new(options);
         loop {
             match Self::at(what, &failover.connect().await?, options).await {
@@ -104,63 +104,72 @@ impl Directory {
 
     /// Returns the record of one group, and the id of its cluster.
     pub async fn group(&self, group: &GroupRef) -> Result<(GroupRecord, u64), Error> {
-        record(self.what, &self.client, group).await
+        fetch_record(self.what, &self.client, group).await
     }
 
     /// Enrols running nodes.
     pub async fn adopt(&self, request: AdoptRequest) -> Result<AdoptResponse, Error> {
-        self.work(request, DirectoryClient::adopt).await
+        self.call_long_running(request, DirectoryClient::adopt)
+            .await
     }
 
     /// Returns the replica moves that the planner will make.
     pub async fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Error> {
-        self.work(request, DirectoryClient::plan).await
+        self.call_long_running(request, DirectoryClient::plan).await
     }
 
     /// Creates groups, and returns when they serve.
     pub async fn create_groups(&self, request: CreateGroupsRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::create_groups).await
+        self.call_long_running(request, DirectoryClient::create_groups)
+            .await
     }
 
     /// Changes a group's record.
     pub async fn update_group(&self, request: UpdateGroupRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::update_group).await
+        self.call_long_running(request, DirectoryClient::update_group)
+            .await
     }
 
     /// Deletes a group: seals it against clients and frees its name.
     pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::delete_group).await
+        self.call_long_running(request, DirectoryClient::delete_group)
+            .await
     }
 
     /// Reactivates a deleted group that has not been purged yet.
     pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::undelete_group).await
+        self.call_long_running(request, DirectoryClient::undelete_group)
+            .await
     }
 
     /// Performs one step of replacing a group with an import.
     #[doc(hidden)]
     pub async fn replace_group(&self, request: ReplaceGroupRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::replace_group).await
+        self.call_long_running(request, DirectoryClient::replace_group)
+            .await
     }
 
     /// Performs one step of a restore that replaces no group.
     #[doc(hidden)]
     pub async fn restore_group(&self, request: RestoreGroupRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::restore_group).await
+        self.call_long_running(request, DirectoryClient::restore_group)
+            .await
     }
 
     /// Changes a node's desired state (its "wish").
     pub async fn update_node(&self, request: UpdateNodeRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::update_node).await
+        self.call_long_running(request, DirectoryClient::update_node)
+            .await
     }
 
     /// Changes the cluster's settings.
     pub async fn update_cluster(&self, request: UpdateClusterRequest) -> Result<Changed, Error> {
-        self.work(request, DirectoryClient::update_cluster).await
+        self.call_long_running(request, DirectoryClient::update_cluster)
+            .await
     }
 
     /// Calls a method of the Directory service, with the timeout for long-running calls.
-    pub(super) async fn work<M, T>(
+    pub(super) async fn call_long_running<M, T>(
         &self,
         message: M,
         method: impl AsyncFnOnce(
@@ -186,7 +195,7 @@ async fn list(
 }
 
 /// Fetches the record of one group, and the id of its cluster.
-pub(super) async fn record(
+pub(super) async fn fetch_record(
     what: &'static str,
     client: &Client,
     group: &GroupRef,

@@ -30,7 +30,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
         if status.node_id != founder_id {
             request
                 .raft_addresses
-                .push(reachable(&status.raft_address, endpoint));
+                .push(without_wildcard_host(&status.raft_address, endpoint));
         }
         directories.extend(Directory::at(what, &other, options).await);
     }
@@ -62,16 +62,16 @@ fn host_of(endpoint: &str) -> String {
 }
 
 /// Replaces a wildcard host in a Raft address with the endpoint's host.
-fn reachable(address: &str, endpoint: &str) -> String {
+fn without_wildcard_host(address: &str, endpoint: &str) -> String {
     match parse_host(address) {
         Ok((host, Some(port))) if ["0.0.0.0", "::"].contains(&host.as_str()) => {
-            joined(&host_of(endpoint), port.into())
+            host_and_port(&host_of(endpoint), port.into())
         }
         _ => address.to_owned(),
     }
 }
 
-fn joined(host: &str, port: i32) -> String {
+fn host_and_port(host: &str, port: i32) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
     } else {
@@ -88,12 +88,12 @@ pub(crate) async fn enrol_together(
     members: &[MemberConfig],
     options: &Options,
 ) -> Result<(), Error> {
-    let (mut directories, mut too_old) = (Vec::new(), None);
+    let (mut directories, mut outdated_endpoint) = (Vec::new(), None);
     for node in nodes {
         match Directory::at(what, node, options).await {
             Ok(directory) => directories.push(directory),
             Err(failure) if failure.code() == Some(Code::Unimplemented) => {
-                too_old = Some(node.endpoint());
+                outdated_endpoint = Some(node.endpoint());
             }
             // The operation itself reports a node that is down, or that refuses this client.
             Err(_) => {}
@@ -104,13 +104,17 @@ pub(crate) async fn enrol_together(
     };
     let refused = |message| Err(Error::Refused { what, message });
     let enrolled = directory.client.endpoint();
-    if let Some(old) = too_old {
+    if let Some(old) = outdated_endpoint {
         return refused(format!(
             "the node at {enrolled} is enrolled, and the node at {old} is too old for that: upgrade it"
         ));
     }
-    let id = |directory: &Directory| directory.survey.cluster.map(|cluster| cluster.directory_id);
-    if let Some(other) = directories.iter().find(|other| id(other) != id(directory)) {
+    let directory_id_of =
+        |directory: &Directory| directory.survey.cluster.map(|cluster| cluster.directory_id);
+    if let Some(other) = directories
+        .iter()
+        .find(|other| directory_id_of(other) != directory_id_of(directory))
+    {
         let other = other.client.endpoint();
         return refused(format!(
             "the nodes at {enrolled} and {other} belong to different directories, and cannot share a group"
@@ -149,7 +153,7 @@ impl Directory {
             self.options.warn(Warning::Adopting {
                 node: member.node_id,
             });
-            let address = joined(&member.host, member.port);
+            let address = host_and_port(&member.host, member.port);
             request.raft_addresses.push(address);
         }
         if !request.raft_addresses.is_empty() {
@@ -170,7 +174,7 @@ mod tests {
             ("[::]:5000", "https://[::1]:8080", "[::1]:5000"),
             ("10.0.0.2:5000", "two:8080", "10.0.0.2:5000"),
         ] {
-            assert_eq!(reachable(address, endpoint), want);
+            assert_eq!(without_wildcard_host(address, endpoint), want);
         }
     }
 }

@@ -16,6 +16,6 @@ pub use directory::Directory;
 pub(crate) use enrol::enrol_together;
 pub use enrol::{adopt_for_join, init};
 pub use recover::RecoveryPlan;
+pub(crate) use routes::find_replica_via;
 pub use routes::reach;
-pub(crate) use routes::replica_behind;
 pub use wait::Progress;

@@ -38,17 +38,17 @@ impl Directory {
                 "the cluster has no node {unknown}: `multiraft node list` shows its nodes"
             )));
         }
-        let present = self.peers().into_iter().map(|peer| peer.node_id);
-        let survivors: Vec<u32> = present.filter(|node| !lost.contains(node)).collect();
+        let unretired = self.peers().into_iter().map(|peer| peer.node_id);
+        let survivors: Vec<u32> = unretired.filter(|node| !lost.contains(node)).collect();
         let cluster = self.survey.cluster.unwrap_or_default();
-        let facts = format!(
+        let plan_inputs = format!(
             "{} {} {survivors:?} {lost:?}",
             cluster.directory_id, cluster.generation
         );
         Ok(RecoveryPlan {
             survivors,
             lost: lost.iter().copied().collect(),
-            code: format!("{:08x}", crc32fast::hash(facts.as_bytes())),
+            code: format!("{:08x}", crc32fast::hash(plan_inputs.as_bytes())),
         })
     }
 
@@ -60,7 +60,7 @@ impl Directory {
             )));
         }
         let lost_nodes = plan.lost.clone();
-        self.work(RecoverRequest { lost_nodes }, DirectoryClient::recover)
+        self.call_long_running(RecoverRequest { lost_nodes }, DirectoryClient::recover)
             .await
     }
 

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use super::Directory;
-use super::directory::record;
+use super::directory::fetch_record;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
 /// Returns a client for a peer: through the directory's node if there is one, and otherwise at the peer's advertised address.
@@ -30,31 +30,31 @@ pub async fn reach(
 /// Returns a client for the first replica of a group that responds through an enrolled node, and the group's id.
 ///
 /// Returns `None` if the node has no directory, the client may not read it, or it has no such group.
-pub(crate) async fn replica_behind(
+pub(crate) async fn find_replica_via(
     client: &Client,
     group: &GroupRef,
 ) -> Option<Result<(Client, u32), Error>> {
-    let (record, _) = record("status", client, group).await.ok()?;
-    let mut last = None;
+    let (record, _) = fetch_record("status", client, group).await.ok()?;
+    let mut last_failure = None;
     for &node in &record.nodes {
         let member = client.via(node);
         match member.replica_id(&record.group_id.into()).await {
             Ok(group_id) => return Some(Ok((member, group_id))),
-            Err(failure) => last = Some(Err(failure)),
+            Err(failure) => last_failure = Some(Err(failure)),
         }
     }
-    last
+    last_failure
 }
 
 /// Returns the nodes that have a replica of a group, or are getting one.
-fn hosts(group: &GroupRecord) -> impl Iterator<Item = u32> {
-    let coming = group.r#move.map(|step| step.to).filter(|node| *node != 0);
+fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
+    let move_target = group.r#move.map(|step| step.to).filter(|node| *node != 0);
     group
         .nodes
         .iter()
         .chain(&group.other_members)
         .copied()
-        .chain(coming)
+        .chain(move_target)
 }
 
 impl Directory {
@@ -84,14 +84,15 @@ impl Directory {
     /// Returns the status of the nodes that host these groups, or of all nodes if none is given. Each node that does not respond
     /// causes a warning.
     pub async fn statuses(&self, groups: &[GroupRef]) -> Result<Vec<StatusResponse>, Error> {
-        let mut wanted: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+        let mut groups_by_node: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         if !groups.is_empty() {
             let request = ListGroupsRequest {
                 groups: groups.iter().map(ToString::to_string).collect(),
                 ..ListGroupsRequest::default()
             };
             for group in self.list(request).await?.groups {
-                hosts(&group).for_each(|node| wanted.entry(node).or_default().push(group.group_id));
+                replica_nodes(&group)
+                    .for_each(|node| groups_by_node.entry(node).or_default().push(group.group_id));
             }
         }
         let mut calls = JoinSet::new();
@@ -101,7 +102,7 @@ impl Directory {
             ..
         } in self.peers()
         {
-            let ids = wanted.remove(&node);
+            let ids = groups_by_node.remove(&node);
             if ids.is_none() && !groups.is_empty() {
                 continue;
             }

@@ -20,7 +20,7 @@ use crate::{Error, GroupRef, Warning};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which an import checks the health of its node.
-const HEALTH_PERIOD: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a wait continues without progress while the planner reports an obstacle. Some obstacles end by themselves, such as a
 /// node that has not reported yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,7 +86,8 @@ impl Directory {
             });
             let state = state.cloned().unwrap_or_default();
             let record = state.record.unwrap_or_default();
-            let is_off_node = |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
+            let moves_from_node =
+                |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
             match record.wish() {
                 Wish::Retired if state.replicas == 0 => Ok(Break(record)),
                 // Only a leader's response counts, because a node's own copy of the records may be stale.
@@ -95,7 +96,7 @@ impl Directory {
                         "node {node} is not leaving any more: another command has changed that"
                     ))),
                 _ => Ok(Continue(
-                    directory.progress(state.replicas as usize, is_off_node),
+                    directory.progress(state.replicas as usize, moves_from_node),
                 )),
             }
         };
@@ -169,7 +170,7 @@ impl Directory {
         let cause = format!("node {node} has failed, has a full disk, or is no longer active");
         let mut unusable_since = None;
         loop {
-            tokio::time::sleep(HEALTH_PERIOD).await;
+            tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
             if self.refresh().await.is_err() {
                 continue;
             }
@@ -190,23 +191,23 @@ impl Directory {
 
     /// Waits until a group that was started by hand has a record. Returns whether it has one.
     pub async fn wait_until_listed(&self, group: &GroupRef) -> bool {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let Err(failure) = self.group(group).await else {
                 return true;
             };
-            if failure.code() != Some(Code::NotFound) || began.elapsed() > REPORT_TIMEOUT {
+            if failure.code() != Some(Code::NotFound) || started_at.elapsed() > REPORT_TIMEOUT {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns the progress with the moves and blocked groups that `is_concerned` selects by group id and move.
-    fn progress(&self, left: usize, is_concerned: impl Fn(u32, Option<Move>) -> bool) -> Progress {
+    /// Returns the progress with the moves and blocked groups that `is_relevant` selects by group id and move.
+    fn progress(&self, left: usize, is_relevant: impl Fn(u32, Option<Move>) -> bool) -> Progress {
         let (mut moves, mut blocked) = (self.survey.moves.clone(), self.survey.blocked.clone());
-        moves.retain(|step| is_concerned(step.group_id, step.r#move));
-        blocked.retain(|group| is_concerned(group.group_id, group.r#move));
+        moves.retain(|step| is_relevant(step.group_id, step.r#move));
+        blocked.retain(|group| is_relevant(group.group_id, group.r#move));
         Progress {
             left,
             moves,
@@ -221,13 +222,13 @@ impl Directory {
         mut on_progress: impl FnMut(&Progress),
         on_failure: OnFailure,
     ) -> Result<T, Error> {
-        let (mut active_at, mut left) = (Instant::now(), None);
+        let (mut last_progress_at, mut left) = (Instant::now(), None);
         loop {
-            let seen = match self.refresh().await {
+            let polled = match self.refresh().await {
                 Ok(()) => poll(self).await,
                 Err(failure) => Err(failure),
             };
-            match seen {
+            match polled {
                 Ok(Break(outcome)) => return Ok(outcome),
                 Ok(Continue(progress)) => {
                     on_progress(&progress);
@@ -238,12 +239,13 @@ impl Directory {
                         || !progress.moves.is_empty()
                         || is_queued
                     {
-                        active_at = Instant::now();
+                        last_progress_at = Instant::now();
                     }
-                    self.check_progress(&progress, active_at.elapsed(), on_failure)?;
+                    self.check_progress(&progress, last_progress_at.elapsed(), on_failure)?;
                 }
                 // The next iteration retries.
-                Err(failure) if is_transient(&failure) && active_at.elapsed() < IDLE_TIMEOUT => {}
+                Err(failure)
+                    if is_transient(&failure) && last_progress_at.elapsed() < IDLE_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -252,17 +254,19 @@ impl Directory {
 
     /// Fetches the cluster's status again. Switches to another endpoint if the node is unreachable or knows no leader.
     async fn refresh(&mut self) -> Result<(), Error> {
-        let same = Self::at(self.what, &self.client, &self.options).await.ok();
-        if let Some(same) = same.filter(|same| same.survey.leader != 0) {
-            *self = same;
+        let refreshed = Self::at(self.what, &self.client, &self.options).await.ok();
+        if let Some(refreshed) = refreshed.filter(|refreshed| refreshed.survey.leader != 0) {
+            *self = refreshed;
             return Ok(());
         }
         let mut options = self.options.quiet();
-        let at = options
+        let index = options
             .endpoints
             .iter()
             .position(|endpoint| endpoint == self.client.endpoint());
-        options.endpoints.rotate_left(at.map_or(0, |at| at + 1));
+        options
+            .endpoints
+            .rotate_left(index.map_or(0, |index| index + 1));
         let next = Self::connect(self.what, &options).await?;
         (self.client, self.survey) = (next.client, next.survey);
         Ok(())
@@ -277,8 +281,11 @@ impl Directory {
     ) -> Result<(), Error> {
         let suffix = on_failure.suffix();
         if !progress.blocked.is_empty() && idle > on_failure.blocked_timeout() {
-            let (count, obstacles) = (groups(progress.blocked.len()), obstacles(&progress.blocked));
-            return Err(self.incomplete(format!("{count} cannot move{suffix}:{obstacles}")));
+            let (count, obstacle_lines) = (
+                groups(progress.blocked.len()),
+                obstacle_lines(&progress.blocked),
+            );
+            return Err(self.incomplete(format!("{count} cannot move{suffix}:{obstacle_lines}")));
         }
         if idle < IDLE_TIMEOUT {
             return Ok(());
@@ -306,7 +313,7 @@ fn is_transient(failure: &Error) -> bool {
 }
 
 /// Formats one line for each obstacle, with the groups that it blocks.
-fn obstacles(blocked: &[Blocked]) -> String {
+fn obstacle_lines(blocked: &[Blocked]) -> String {
     let causes: BTreeSet<&str> = blocked
         .iter()
         .map(|group| group.obstacle.as_str())

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use super::delete::roll_back;
 use super::members::own_member;
-use super::names::{draw, find_named, name_group, taken};
+use super::names::{find_named, name_group, name_taken_error, random_unused_id};
 use super::target::{Target, target};
 use crate::cluster::{Directory, enrol_together, reach};
 use crate::{Error, GroupRef, Options, Warning};
@@ -24,7 +24,7 @@ const MAX_MEMBERS: usize = 7;
 ///
 /// Without `members`, the nodes at the endpoints and their peers become voters: those in `nodes`, or all if that is empty.
 pub async fn create(
-    named: &GroupRef,
+    group_ref: &GroupRef,
     members: &[MemberConfig],
     nodes: &[u32],
     options: &Options,
@@ -34,34 +34,36 @@ pub async fn create(
     for endpoint in &options.endpoints {
         targets.push(target(endpoint, options).await?);
     }
-    let existing = match named {
+    let existing = match group_ref {
         GroupRef::Id(_) => None,
         GroupRef::Name(name) => {
             let known: Vec<_> = targets.iter().map(|target| &target.status).collect();
             find_named(name, &known, options).await?
         }
     };
-    let is_held_nearby = match named {
-        GroupRef::Id(group) => is_held(&targets, group.0),
+    let already_has_data = match group_ref {
+        GroupRef::Id(group) => any_has_data(&targets, group.0),
         GroupRef::Name(_) => has_data(existing.as_ref()),
     };
     let members = if members.is_empty() {
-        choose(&mut targets, nodes, options).await?
+        choose_members(&mut targets, nodes, options).await?
     } else {
         members.to_vec()
     };
     let is_new = existing.is_none();
-    let group_id = match named {
+    let group_id = match group_ref {
         GroupRef::Id(group) => group.0,
-        GroupRef::Name(name) => id_for(name, existing, &targets, &members)?,
+        GroupRef::Name(name) => id_for_name(name, existing, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
-    if is_held_nearby || is_held(&targets, group_id) {
-        check_not_founding(&targets, &group)?;
+    if already_has_data || any_has_data(&targets, group_id) {
+        check_no_empty_majority(&targets, &group)?;
     }
     enrol(&targets, &group, options).await?;
-    match named {
-        GroupRef::Name(name) if is_new => start_new(&mut targets, &group, name, options).await?,
+    match group_ref {
+        GroupRef::Name(name) if is_new => {
+            start_named_group(&mut targets, &group, name, options).await?
+        }
         // No rollback is needed here, because a repeated call uses the same id.
         GroupRef::Id(_) | GroupRef::Name(_) => {
             for target in &targets {
@@ -72,11 +74,11 @@ pub async fn create(
     Ok(group)
 }
 
-/// Starts a group on each endpoint in turn, and calls `started` with that endpoint.
+/// Starts a group on each endpoint in turn, and calls `on_started` with that endpoint.
 pub async fn bootstrap_each<E: From<Error>>(
     group: &GroupConfig,
     options: &Options,
-    started: impl Fn(&str) -> Result<(), E>,
+    on_started: impl Fn(&str) -> Result<(), E>,
 ) -> Result<(), E> {
     // The endpoints before the first one that fails still start the group.
     let (mut targets, mut outcome) = (Vec::new(), Ok(()));
@@ -89,13 +91,13 @@ pub async fn bootstrap_each<E: From<Error>>(
             }
         }
     }
-    if is_held(&targets, group.group_id) {
-        check_not_founding(&targets, group)?;
+    if any_has_data(&targets, group.group_id) {
+        check_no_empty_majority(&targets, group)?;
     }
     enrol(&targets, group, options).await?;
     for (target, endpoint) in targets.iter().zip(&options.endpoints) {
         bootstrap(target, group).await?;
-        started(endpoint)?;
+        on_started(endpoint)?;
     }
     outcome
 }
@@ -106,14 +108,14 @@ async fn enrol(targets: &[Target], group: &GroupConfig, options: &Options) -> Re
     enrol_together("create", &nodes, &group.members, options).await
 }
 
-fn is_held(targets: &[Target], group_id: u32) -> bool {
+fn any_has_data(targets: &[Target], group_id: u32) -> bool {
     targets
         .iter()
         .any(|target| has_data(target.replica(group_id)))
 }
 
 /// Fails if a majority of the voters would start empty. The group already has data, which such a majority would overwrite.
-fn check_not_founding(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
+fn check_no_empty_majority(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
     if !bootstraps_empty_majority(targets, group) {
         return Ok(());
     }
@@ -165,7 +167,7 @@ async fn bootstrap(target: &Target, group: &GroupConfig) -> Result<(), Error> {
 
 /// Starts a group with a newly drawn random id, and names it. A failed start is rolled back, because a repeated call would draw
 /// another id.
-async fn start_new(
+async fn start_named_group(
     targets: &mut [Target],
     group: &GroupConfig,
     name: &str,
@@ -203,7 +205,7 @@ async fn start_new(
 }
 
 /// Chooses the members from the endpoints and their peers. Afterwards, `targets` holds exactly the chosen nodes.
-async fn choose(
+async fn choose_members(
     targets: &mut Vec<Target>,
     nodes: &[u32],
     options: &Options,
@@ -213,7 +215,7 @@ async fn choose(
         message,
     };
     let mut known: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
-    let wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
+    let is_wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
     let directory = Directory::if_any("create", options).await;
     let peers = targets
         .iter()
@@ -224,12 +226,12 @@ async fn choose(
     {
         // An automatic choice skips the nodes that the directory knows to be down.
         let is_chosen =
-            wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
+            is_wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
         if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {
             targets.push(Target::of(reach(directory.as_ref(), &peer, options).await?).await?);
         }
     }
-    targets.retain(|target| wanted(target.status.node_id));
+    targets.retain(|target| is_wanted(target.status.node_id));
     if let Some(missing) = nodes.iter().find(|node| !known.contains(node)) {
         return Err(refused(format!(
             "where node {missing} is reached is not known here: name its API address with --endpoint too"
@@ -249,7 +251,7 @@ async fn choose(
 }
 
 /// Returns the id for the group with this name: a new one, or that of the `existing` group if it has the same members.
-fn id_for(
+fn id_for_name(
     name: &str,
     existing: Option<GroupStatus>,
     targets: &[Target],
@@ -261,7 +263,9 @@ fn id_for(
     match existing {
         // This is a repetition of an earlier call.
         Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
-        Some(group) => Err(taken(name, &group.members)),
-        None => Ok(draw(targets.iter().map(|target| &target.status))),
+        Some(group) => Err(name_taken_error(name, &group.members)),
+        None => Ok(random_unused_id(
+            targets.iter().map(|target| &target.status),
+        )),
     }
 }

@@ -30,17 +30,20 @@ pub async fn decommission(
     options: &Options,
     mut on_removed: impl FnMut(u32, RemoveMemberResponse),
 ) -> Result<Decommissioned, Error> {
-    let mut asked = Survey::of(options).await?;
-    let is_listed = asked.statuses.iter().any(|status| status.node_id == node);
-    ask_peers(&mut asked, node, options).await;
+    let mut survey = Survey::of(options).await?;
+    let is_among_endpoints = survey.statuses.iter().any(|status| status.node_id == node);
+    ask_peers(&mut survey, node, options).await;
     let (mut removed, mut left) = (0, 0);
-    for (group_id, (at, replica)) in replicas_to_ask(node, &asked.statuses) {
+    for (group_id, (index, replica)) in replicas_to_ask(node, &survey.statuses) {
         // No other member has responded, so the removal would only wait a minute for a quorum.
-        if !is_listed && asked.statuses[at].node_id == node && replica.members.len() > 1 {
+        if !is_among_endpoints
+            && survey.statuses[index].node_id == node
+            && replica.members.len() > 1
+        {
             left += 1;
             continue;
         }
-        let client = &asked.clients[at];
+        let client = &survey.clients[index];
         match client.remove_member("decommission", group_id, node).await {
             Ok(response) => {
                 removed += 1;
@@ -56,28 +59,28 @@ pub async fn decommission(
         node,
         removed,
         left,
-        silent: asked.silent,
+        silent: survey.silent,
     })
 }
 
-/// Adds the status of the responding nodes' peers to `asked`, then that of their peers, and so on.
+/// Adds the status of the responding nodes' peers to `survey`, then that of their peers, and so on.
 ///
 /// A peer that cannot be asked counts as silent, unless it is the leaving node and is down.
 #[doc(hidden)]
-pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
-    let mut tried: BTreeSet<String> = asked.silent.iter().cloned().collect();
+pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
+    let mut tried: BTreeSet<String> = survey.silent.iter().cloned().collect();
     // The peers whose address was refused: it may not receive the credentials, or a different node responds there.
-    let mut withheld = BTreeSet::new();
-    while let Some(peer) = unasked(&asked.statuses)
+    let mut refused_peers = BTreeSet::new();
+    while let Some(peer) = unsurveyed_peers(&survey.statuses)
         .find(|peer| !peer.api_address.is_empty() && tried.insert(peer.api_address.clone()))
     {
-        match ask(&peer, asked.statuses[0].cluster_id, options).await {
+        match fetch_peer_status(&peer, survey.statuses[0].cluster_id, options).await {
             Ok((client, status)) => {
-                asked.clients.push(client.for_work());
-                asked.statuses.push(status);
+                survey.clients.push(client.for_work());
+                survey.statuses.push(status);
             }
             Err(failure @ Error::Refused { .. }) => {
-                withheld.insert(peer.node_id);
+                refused_peers.insert(peer.node_id);
                 options.warn(Warning::Failed(failure));
             }
             Err(failure) if peer.node_id != leaving => options.warn(Warning::Failed(failure)),
@@ -86,27 +89,27 @@ pub async fn ask_peers(asked: &mut Survey, leaving: u32, options: &Options) {
         }
     }
     // A silent endpoint already fails the command. Its node id is unknown, so that node would be listed twice.
-    if !asked.silent.is_empty() {
+    if !survey.silent.is_empty() {
         return;
     }
-    let missing = unasked(&asked.statuses)
-        .filter(|peer| peer.node_id != leaving || withheld.contains(&leaving));
+    let missing = unsurveyed_peers(&survey.statuses)
+        .filter(|peer| peer.node_id != leaving || refused_peers.contains(&leaving));
     let missing: BTreeSet<u32> = missing.map(|peer| peer.node_id).collect();
     let missing = missing.into_iter().map(|node| format!("node {node}"));
-    asked.silent.extend(missing);
+    survey.silent.extend(missing);
 }
 
 /// Returns the peers of these nodes that are not among them. A peer appears once for each node that lists it.
-fn unasked(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + use<> {
-    let asked: BTreeSet<u32> = statuses.iter().map(|status| status.node_id).collect();
+fn unsurveyed_peers(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + use<> {
+    let surveyed: BTreeSet<u32> = statuses.iter().map(|status| status.node_id).collect();
     let peers = statuses.iter().flat_map(|status| &status.peers);
-    let peers = peers.filter(|peer| !asked.contains(&peer.node_id));
+    let peers = peers.filter(|peer| !surveyed.contains(&peer.node_id));
     peers.cloned().collect::<Vec<_>>().into_iter()
 }
 
 /// Fetches a peer's status, and checks its identity. From this machine, an advertised address such as `127.0.0.1:8080` can lead
 /// to a different node.
-async fn ask(
+async fn fetch_peer_status(
     peer: &PeerStatus,
     cluster_id: u64,
     options: &Options,
@@ -131,16 +134,21 @@ async fn ask(
 ///
 /// Another member is preferred to the node itself.
 fn replicas_to_ask(node: u32, statuses: &[StatusResponse]) -> BTreeMap<u32, (usize, &GroupStatus)> {
-    let mut all: BTreeMap<u32, Vec<_>> = BTreeMap::new();
-    for (at, status) in statuses.iter().enumerate() {
+    let mut replicas_by_group: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+    for (index, status) in statuses.iter().enumerate() {
         for replica in &status.groups {
-            all.entry(replica.group_id).or_default().push((at, replica));
+            replicas_by_group
+                .entry(replica.group_id)
+                .or_default()
+                .push((index, replica));
         }
     }
     let lists_node = |replica: &GroupStatus| replica.members.iter().any(|m| m.node_id == node);
-    all.retain(|_, replicas| replicas.iter().any(|(_, replica)| lists_node(replica)));
-    let rank = |&(at, replica): &(usize, _)| (statuses[at].node_id != node, lists_node(replica));
-    all.into_iter()
+    replicas_by_group.retain(|_, replicas| replicas.iter().any(|(_, replica)| lists_node(replica)));
+    let rank =
+        |&(index, replica): &(usize, _)| (statuses[index].node_id != node, lists_node(replica));
+    replicas_by_group
+        .into_iter()
         .filter_map(|(group, replicas)| Some((group, replicas.into_iter().max_by_key(rank)?)))
         .collect()
 }

@@ -27,7 +27,7 @@ pub async fn delete(
     on_removed: impl Fn(u32),
 ) -> Result<(), Error> {
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
-    let last = last_member(client, group_id, options).await?;
+    let last = find_last_member(client, group_id, options).await?;
     let name = replica(&last.status, group_id).map_or("", |group| &group.name);
     // Remove the name first, which ends the clients' streams. A removed member cannot tell a deletion from a move, so the streams
     // would otherwise resume in the next group with that name. A failure is ignored: a full disk refuses this step, and must not
@@ -35,8 +35,10 @@ pub async fn delete(
     if !name.is_empty() {
         name_group(&last.client, group_id, name, "").await.ok();
     }
-    let others = others(&last.status, group_id);
-    if let Err(failure) = dissolve("delete", &last.client, group_id, others, on_removed).await {
+    let others = removal_order(&last.status, group_id);
+    if let Err(failure) =
+        remove_all_members("delete", &last.client, group_id, others, on_removed).await
+    {
         if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
             return Err(failure);
         }
@@ -52,7 +54,7 @@ pub async fn delete(
 }
 
 /// Removes all other members, and then makes the last one leave.
-async fn dissolve(
+async fn remove_all_members(
     what: &'static str,
     client: &Client,
     group_id: u32,
@@ -72,12 +74,16 @@ async fn dissolve(
     }
 }
 
-/// Finds a voter with data to leave last. Tries the node of `asked`, then the other endpoints, then that node's peers.
-async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<Target, Error> {
-    let status = asked.status(&[group_id.into()]).await?;
+/// Finds a voter with data to leave last. Tries the node of `first_client`, then the other endpoints, then that node's peers.
+async fn find_last_member(
+    first_client: Client,
+    group_id: u32,
+    options: &Options,
+) -> Result<Target, Error> {
+    let status = first_client.status(&[group_id.into()]).await?;
     if is_voter_with_data(&status, group_id) {
         return Ok(Target {
-            client: asked,
+            client: first_client,
             status,
         });
     }
@@ -86,8 +92,8 @@ async fn last_member(asked: Client, group_id: u32, options: &Options) -> Result<
     let voters: BTreeSet<u32> = voters.map(|member| member.node_id).collect();
     let peers = status.peers.iter();
     let peers = peers.filter(|peer| voters.contains(&peer.node_id) && !peer.api_address.is_empty());
-    let known = peers.map(|peer| &peer.api_address);
-    let endpoints: Vec<&String> = options.endpoints.iter().chain(known).collect();
+    let peer_addresses = peers.map(|peer| &peer.api_address);
+    let endpoints: Vec<&String> = options.endpoints.iter().chain(peer_addresses).collect();
     for endpoint in endpoints {
         match target(endpoint, options).await {
             Ok(found) if is_voter_with_data(&found.status, group_id) => return Ok(found),
@@ -118,7 +124,7 @@ fn is_voter_with_data(status: &StatusResponse, group_id: u32) -> bool {
 ///
 /// Unreachable members come first. Otherwise: 1. one of three members is down; 2. the other running member is removed; 3. the
 /// remaining two have no quorum, and the group cannot be deleted.
-fn others(status: &StatusResponse, group_id: u32) -> Vec<u32> {
+fn removal_order(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     let members = replica(status, group_id).into_iter();
     let members = members.flat_map(|group| &group.members);
     let others = members.map(|member| member.node_id);
@@ -139,7 +145,7 @@ pub(super) async fn roll_back(
     refusal: Error,
     options: &Options,
 ) -> Error {
-    let Err(failure) = delete_new(started, group).await else {
+    let Err(failure) = delete_new_group(started, group).await else {
         return refusal;
     };
     options.warn(Warning::Failed(refusal));
@@ -159,7 +165,7 @@ pub(super) async fn roll_back(
 }
 
 /// Deletes a group that only the nodes in `started` have bootstrapped. The first of them leaves last.
-async fn delete_new(started: &[Target], group: &GroupConfig) -> Result<(), Error> {
+async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(), Error> {
     let Some(last) = started.first() else {
         return Ok(());
     };
@@ -170,7 +176,7 @@ async fn delete_new(started: &[Target], group: &GroupConfig) -> Result<(), Error
     let (present, missing): (Vec<_>, Vec<_>) =
         voters.partition(|member| started.contains(&member.node_id));
     if present.len() <= missing.len() {
-        recover_alone(&last.client, group_id).await?;
+        recover_as_only_member(&last.client, group_id).await?;
     }
     let members = group.members.iter().map(|member| member.node_id);
     let mut others: Vec<u32> = members
@@ -178,12 +184,12 @@ async fn delete_new(started: &[Target], group: &GroupConfig) -> Result<(), Error
         .collect();
     // The members without a replica are removed first.
     others.sort_by_key(|node| started.contains(node));
-    dissolve("create", &last.client, group_id, others, drop).await
+    remove_all_members("create", &last.client, group_id, others, drop).await
 }
 
 /// Makes a node the only member of a new group, by a quorum recovery. This loses no write: less than a quorum has started the
 /// group, so it never had a leader.
-async fn recover_alone(client: &Client, group_id: u32) -> Result<(), Error> {
+async fn recover_as_only_member(client: &Client, group_id: u32) -> Result<(), Error> {
     let status = client.status(&[group_id.into()]).await?;
     let Some(replica) = replica(&status, group_id) else {
         return Ok(());

@@ -12,7 +12,7 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 
 /// The range of the random ids of named groups. Each new group gets a new id, because a node that has left a group never accepts
 /// that id again. The range avoids the small ids that people choose.
-const DRAWN_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
+const RANDOM_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
 
 /// Finds the group with this name on the `known` nodes or their peers. A name must lead to the same group on every node.
 pub(super) async fn find_named(
@@ -20,33 +20,33 @@ pub(super) async fn find_named(
     known: &[&StatusResponse],
     options: &Options,
 ) -> Result<Option<GroupStatus>, Error> {
-    let unchecked = |node| Warning::NameUnchecked {
+    let warning_for = |node| Warning::NameUnchecked {
         node,
         name: name.to_owned(),
     };
-    find_group(|group| group.name == name, known, options, unchecked).await
+    find_group(|group| group.name == name, known, options, warning_for).await
 }
 
 /// Finds a group on the `known` nodes, on their peers, or on any node of their directory (the cluster's metadata group).
-/// `unchecked` builds the warning for a peer that does not respond.
+/// `warning_for` builds the warning for a peer that does not respond.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
     known: &[&StatusResponse],
     options: &Options,
-    unchecked: impl Fn(u32) -> Warning,
+    warning_for: impl Fn(u32) -> Warning,
 ) -> Result<Option<GroupStatus>, Error> {
     let mut groups = known.iter().flat_map(|status| &status.groups);
     if let Some(group) = groups.find(|group| is_wanted(group)) {
         return Ok(Some(group.clone()));
     }
-    let mut asked: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
+    let mut queried: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
     let directory = Directory::if_any("status", options).await;
     let peers = known.iter().flat_map(|status| status.peers.clone());
     for peer in directory
         .as_ref()
         .map_or_else(|| peers.collect(), Directory::peers)
     {
-        if !asked.insert(peer.node_id) {
+        if !queried.insert(peer.node_id) {
             continue;
         }
         let response = async {
@@ -60,7 +60,7 @@ pub(super) async fn find_group(
         }
         let Ok(status) = response else {
             // One unreachable node must not block the operation. Its groups usually have replicas on other nodes too.
-            options.warn(unchecked(peer.node_id));
+            options.warn(warning_for(peer.node_id));
             continue;
         };
         let mut groups = status.groups.into_iter();
@@ -79,12 +79,12 @@ pub async fn new_id(client: &Client, group: &GroupRef, options: &Options) -> Res
     };
     let status = client.status(&[]).await?;
     match find_named(name, &[&status], options).await? {
-        Some(group) => Err(taken(name, &group.members)),
-        None => Ok(draw([&status])),
+        Some(group) => Err(name_taken_error(name, &group.members)),
+        None => Ok(random_unused_id([&status])),
     }
 }
 
-pub(super) fn taken(name: &str, members: &[MemberConfig]) -> Error {
+pub(super) fn name_taken_error(name: &str, members: &[MemberConfig]) -> Error {
     Error::Refused {
         what: "create",
         message: format!(
@@ -95,11 +95,12 @@ pub(super) fn taken(name: &str, members: &[MemberConfig]) -> Error {
 }
 
 /// Returns a random group id that none of these nodes uses.
-pub(super) fn draw<'a>(nodes: impl IntoIterator<Item = &'a StatusResponse>) -> u32 {
+pub(super) fn random_unused_id<'a>(nodes: impl IntoIterator<Item = &'a StatusResponse>) -> u32 {
     let groups = nodes.into_iter().flat_map(|node| &node.groups);
-    let taken: BTreeSet<u32> = groups.map(|group| group.group_id).collect();
-    let mut ids = std::iter::repeat_with(|| rand::random_range(DRAWN_IDS));
-    ids.find(|id| !taken.contains(id)).expect("it never ends")
+    let used_ids: BTreeSet<u32> = groups.map(|group| group.group_id).collect();
+    let mut ids = std::iter::repeat_with(|| rand::random_range(RANDOM_IDS));
+    ids.find(|id| !used_ids.contains(id))
+        .expect("it never ends")
 }
 
 /// Changes the name of a group if its current name is `replaces`. The empty string stands for no name.
@@ -126,9 +127,9 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
         clients, statuses, ..
     } = Survey::of(options).await?;
     let has_replica =
-        |status: &StatusResponse| status.groups.iter().any(|replica| group.is(replica));
-    let at = statuses.iter().position(has_replica).unwrap_or(0);
-    let (client, status) = (&clients[at], &statuses[at]);
+        |status: &StatusResponse| status.groups.iter().any(|replica| group.refers_to(replica));
+    let index = statuses.iter().position(has_replica).unwrap_or(0);
+    let (client, status) = (&clients[index], &statuses[index]);
     let known: Vec<_> = statuses.iter().collect();
     let group_id = client.group_id(group).await;
     if let Some(other) = find_named(new_name, &known, options).await? {

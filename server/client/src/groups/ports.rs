@@ -19,10 +19,10 @@ pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Resul
     }
     let survey = Survey::of(options).await?;
     let known: Vec<_> = survey.statuses.iter().collect();
-    let is_other = |other: &GroupStatus| other.port == u32::from(port) && !group.is(other);
-    match find_group(is_other, &known, options, |node| Warning::PortUnchecked {
-        node,
-        port,
+    let is_conflict =
+        |other: &GroupStatus| other.port == u32::from(port) && !group.refers_to(other);
+    match find_group(is_conflict, &known, options, |node| {
+        Warning::PortUnchecked { node, port }
     })
     .await?
     {
@@ -72,10 +72,10 @@ pub async fn port_addresses(
     }
     // If the cluster has a directory (a metadata group), the peers are reached through this node.
     let directory = Directory::at("set", client, options).await.ok();
-    let own = wait_until_opened(client, group_id, port).await?;
-    let mut members = vec![Ok(own.clone())];
-    for peer in own.peers.iter().filter(|peer| peer.connected) {
-        let asked = async {
+    let local_status = wait_until_opened(client, group_id, port).await?;
+    let mut members = vec![Ok(local_status.clone())];
+    for peer in local_status.peers.iter().filter(|peer| peer.connected) {
+        let peer_status = async {
             wait_until_opened(
                 &reach(directory.as_ref(), peer, options).await?,
                 group_id,
@@ -83,7 +83,7 @@ pub async fn port_addresses(
             )
             .await
         };
-        members.push(asked.await);
+        members.push(peer_status.await);
     }
     let mut addresses = Vec::new();
     for member in members {
@@ -106,15 +106,16 @@ async fn wait_until_opened(
     group_id: u32,
     port: u16,
 ) -> Result<StatusResponse, Error> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let status = client.status(&[group_id.into()]).await?;
         let has_tried = status.groups.iter().all(|replica| {
-            let is_known = !(replica.port_address.is_empty() && replica.port_failure.is_empty());
+            let has_port_outcome =
+                !(replica.port_address.is_empty() && replica.port_failure.is_empty());
             replica.role() == multiraft_proto::admin::group_status::Role::Witness
-                || (replica.port == u32::from(port) && is_known)
+                || (replica.port == u32::from(port) && has_port_outcome)
         });
-        if has_tried || began.elapsed() > OPEN_TIMEOUT {
+        if has_tried || started_at.elapsed() > OPEN_TIMEOUT {
             return Ok(status);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -48,8 +48,8 @@ impl Recovery {
         } = Survey::of(options).await?;
         let plan = Plan::new(id_of(group, &statuses)?, survivors, &statuses).map_err(refused)?;
         let (node, _) = plan.survivors[plan.best];
-        let at = statuses.iter().position(|status| status.node_id == node);
-        let client = clients.swap_remove(at.expect("it has answered"));
+        let index = statuses.iter().position(|status| status.node_id == node);
+        let client = clients.swap_remove(index.expect("it has answered"));
         Ok(Self { plan, client })
     }
 
@@ -99,7 +99,7 @@ fn id_of(group: &GroupRef, statuses: &[StatusResponse]) -> Result<u32, Error> {
 }
 
 /// Returns the term and index of the last entry, which order logs by how up to date they are (Raft §5.4.1).
-fn end(replica: &GroupStatus) -> (u64, u64) {
+fn last_entry(replica: &GroupStatus) -> (u64, u64) {
     (replica.last_term, replica.last_index)
 }
 
@@ -114,7 +114,7 @@ fn has_data(replica: &GroupStatus) -> bool {
 ///
 /// In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so both nodes would commit entries at
 /// the same indexes.
-fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
+fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);
     let can_win = |node: u32, candidate: &GroupStatus| {
@@ -123,8 +123,9 @@ fn rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
             .filter(|member| matches!(member.role(), MemberRole::Member | MemberRole::Witness))
             .map(|member| member.node_id)
             .collect();
-        let supporters =
-            others().filter(|(id, voter)| voters.contains(id) && end(voter) <= end(candidate));
+        let supporters = others().filter(|(id, voter)| {
+            voters.contains(id) && last_entry(voter) <= last_entry(candidate)
+        });
         has_data(candidate) && voters.contains(&node) && 2 * supporters.count() > voters.len()
     };
     others()
@@ -144,10 +145,10 @@ impl Plan {
             replicas.map(|replica| (status.node_id, replica))
         });
         let replicas: Vec<(u32, &GroupStatus)> = replicas.collect();
-        let mut found = Vec::new();
+        let mut survivor_replicas = Vec::new();
         for &survivor in survivors {
             let replica = replicas.iter().find(|(node, _)| *node == survivor);
-            found.push(*replica.ok_or_else(|| {
+            survivor_replicas.push(*replica.ok_or_else(|| {
                 format!(
                     "node {survivor} did not tell of group {group}: name its endpoint, or leave it out of \
                      --survivors if it is lost"
@@ -161,14 +162,17 @@ impl Plan {
                 replica.leader_id
             ));
         }
-        let usable = found.iter().enumerate().filter(|(_, (_, r))| has_data(r));
-        let best = usable.max_by_key(|(at, (_, r))| (end(r), std::cmp::Reverse(*at)));
+        let usable = survivor_replicas
+            .iter()
+            .enumerate()
+            .filter(|(_, (_, r))| has_data(r));
+        let best = usable.max_by_key(|(index, (_, r))| (last_entry(r), std::cmp::Reverse(*index)));
         let (best, &(_, replica)) = best.ok_or_else(|| {
             format!("none of the survivors has the data of group {group}: restore it from a backup")
         })?;
         if let Some((node, longer)) = replicas
             .iter()
-            .find(|(_, r)| has_data(r) && end(r) > end(replica))
+            .find(|(_, r)| has_data(r) && last_entry(r) > last_entry(replica))
         {
             return Err(format!(
                 "node {node} answers and has a more complete log (entry {} of term {}) than all survivors: \
@@ -177,25 +181,28 @@ impl Plan {
             ));
         }
         // A witness with a more complete log refuses its vote, but cannot supply the entries.
-        if let Some((witness, ahead)) = found.iter().find(|(_, r)| end(r) > end(replica)) {
+        if let Some((witness, ahead)) = survivor_replicas
+            .iter()
+            .find(|(_, r)| last_entry(r) > last_entry(replica))
+        {
             return Err(format!(
                 "node {witness} has entry {} of term {}, which no survivor with data has: leave node {witness} out of \
                  --survivors, and add it again when the group has a leader",
                 ahead.last_index, ahead.last_term
             ));
         }
-        if let Some(node) = rival(&found, best) {
+        if let Some(node) = electable_rival(&survivor_replicas, best) {
             return Err(format!(
                 "node {node} can still be elected, because it knows another membership of group {group} than node {}: \
                  check that the survivors reach each other, and try again. If this lasts, stop node {node} and treat it as lost",
-                found[best].0
+                survivor_replicas[best].0
             ));
         }
         let members = replica.members.iter().map(|member| member.node_id);
         let lost: Vec<u32> = members.filter(|id| !survivors.contains(id)).collect();
         Ok(Self {
             group,
-            survivors: found
+            survivors: survivor_replicas
                 .into_iter()
                 .map(|(node, replica)| (node, replica.clone()))
                 .collect(),
@@ -228,7 +235,7 @@ mod tests {
 
     use super::*;
 
-    fn status(node_id: u32, role: Role, end: (u64, u64), leader_id: u32) -> StatusResponse {
+    fn status(node_id: u32, role: Role, last_entry: (u64, u64), leader_id: u32) -> StatusResponse {
         let member = |node_id| MemberConfig {
             node_id,
             ..MemberConfig::default()
@@ -237,8 +244,8 @@ mod tests {
             group_id: 7,
             role: role.into(),
             leader_id,
-            last_term: end.0,
-            last_index: end.1,
+            last_term: last_entry.0,
+            last_index: last_entry.1,
             members: (1..=5).map(member).collect(),
             ..GroupStatus::default()
         };
@@ -255,7 +262,7 @@ mod tests {
 
     #[test]
     fn the_survivor_with_the_most_complete_log_goes_on() {
-        let follower = |node, end| status(node, Role::Follower, end, 0);
+        let follower = |node, last_entry| status(node, Role::Follower, last_entry, 0);
         for (statuses, best) in [
             (vec![follower(1, (3, 9)), follower(2, (3, 9))], 1), // equal: the first
             (vec![follower(1, (3, 9)), follower(2, (3, 10))], 2),
@@ -323,13 +330,13 @@ mod tests {
     #[test]
     fn survivors_that_can_elect_under_another_membership_are_refused() {
         use MemberRole::{Member, Observer, Witness};
-        for (roles, ends, rival) in [
+        for (roles, ends, electable_rival) in [
             ([Member, Observer, Observer], [9, 9], 1),
             ([Member, Member, Member], [8, 9], 2),
             ([Witness, Member, Member], [9, 9], 2),
         ] {
             let text = with_former_membership(roles, ends).unwrap_err();
-            let expected = format!("node {rival} can still be elected");
+            let expected = format!("node {electable_rival} can still be elected");
             assert!(text.contains(&expected), "{text}");
         }
     }

@@ -49,7 +49,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the etcd may keep changing during the final catch-up before the operator is warned.
 const WARN_PERIOD: Duration = Duration::from_secs(10);
 /// How long the etcd must stay unchanged before its newest revision counts as the last one.
-const FINAL_QUIET_TIME: Duration = Duration::from_secs(1);
+const FINAL_IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// The destination group, and how to connect and log in to it.
 #[derive(Clone)]
@@ -85,14 +85,14 @@ impl Target {
 pub struct Follower {
     target: Target,
     /// The group as the operator has named it, for messages.
-    shown: GroupRef,
+    display_name: GroupRef,
     client: Client,
     /// The etcd that is replicated.
     source: Source,
     /// The task that keeps the group's leases alive.
     leases: Leases,
     /// The leases that were granted with a guessed TTL, because they had already ended in the etcd.
-    guessed: BTreeSet<i64>,
+    guessed_leases: BTreeSet<i64>,
     /// The cached connection to the etcd for TTL lookups. Each event of a guessed lease causes a lookup.
     lease_link: Option<Link>,
     /// The first notification ends the replication after the etcd's last change. A second one aborts it.
@@ -100,7 +100,7 @@ pub struct Follower {
     /// Receives the group's revision, and the number of revisions that it lacks.
     pub on_progress: fn(i64, i64),
     /// The group's current revision.
-    at: i64,
+    group_revision: i64,
     /// The etcd's newest known revision.
     newest: i64,
     /// The revision at which the group was last compacted.
@@ -112,21 +112,21 @@ pub struct Follower {
 impl Follower {
     pub async fn new(
         target: Target,
-        shown: GroupRef,
+        display_name: GroupRef,
         source: Source,
         leases: Leases,
     ) -> Result<Self, Error> {
         Ok(Self {
             client: target.connect().await?,
             target,
-            shown,
+            display_name,
             source,
             leases,
-            guessed: BTreeSet::new(),
+            guessed_leases: BTreeSet::new(),
             lease_link: None,
             stop: Arc::default(),
             on_progress: |_, _| {},
-            at: 0,
+            group_revision: 0,
             newest: 0,
             compacted: 0,
             last_report: None,
@@ -135,18 +135,18 @@ impl Follower {
 
     /// Replays each change after the revision `from` in the group, until [`Self::stop`] is notified. Returns the last revision.
     pub async fn follow(mut self, from: i64) -> Result<i64, Error> {
-        (self.at, self.newest) = (from, from);
+        (self.group_revision, self.newest) = (from, from);
         let mut watch = Watch::start(self.source.clone(), from + 1, self.target.clone());
         let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         loop {
             tokio::select! {
-                () = self.stop.notified() => return self.end(watch).await,
+                () = self.stop.notified() => return self.final_catch_up(watch).await,
                 changes = watch.next() => self.replay_changes(changes?).await?,
                 _ = report_timer.tick() => {
                     self.report_progress();
                     // The error is not reported here. If the etcd is unreachable, the watch reports that.
-                    if self.compare_leases().await.and(self.compact().await).is_err() {
-                        self.change_node().await;
+                    if self.sync_leases().await.and(self.compact().await).is_err() {
+                        self.switch_node().await;
                     }
                 }
             }
@@ -154,21 +154,21 @@ impl Follower {
     }
 
     /// Runs the final catch-up after the etcd's clients have stopped, and returns the last revision.
-    async fn end(mut self, mut watch: Watch) -> Result<i64, Error> {
+    async fn final_catch_up(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut report_timer = tokio::time::interval(REPORT_PERIOD);
-        let mut is_quiet = false;
+        let mut is_source_idle = false;
         // The time at which the group first caught up, or caught up again after the last warning.
         let mut reached: Option<Instant> = None;
         loop {
             let last = self.newest_in_source().await?;
             self.newest = self.newest.max(last);
-            if self.at == last && is_quiet {
+            if self.group_revision == last && is_source_idle {
                 break;
             }
             // Wait for a quiet period, because expiring leases still change the etcd after its clients have stopped.
-            is_quiet = self.at == last;
-            if is_quiet {
-                tokio::time::sleep(FINAL_QUIET_TIME).await;
+            is_source_idle = self.group_revision == last;
+            if is_source_idle {
+                tokio::time::sleep(FINAL_IDLE_TIME).await;
             } else if reached
                 .take_if(|reached| reached.elapsed() >= WARN_PERIOD)
                 .is_some()
@@ -177,7 +177,7 @@ impl Follower {
                     .warn("the etcd is still written to: stop its clients, or give up with Ctrl-C");
             }
             let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
-            while self.at < last {
+            while self.group_revision < last {
                 let behind = format!("the etcd is at {last}");
                 tokio::select! {
                     () = self.stop.notified() => return Err(self.incomplete(&behind)),
@@ -191,24 +191,24 @@ impl Follower {
             }
             reached.get_or_insert_with(Instant::now);
         }
-        self.settle_leases().await?;
+        self.finish_leases().await?;
         let reached = self.revision().await?;
-        if reached != self.at {
-            return Err(self.foreign_write_error(reached, self.at));
+        if reached != self.group_revision {
+            return Err(self.foreign_write_error(reached, self.group_revision));
         }
-        self.compare_users().await;
-        Ok(self.at)
+        self.warn_if_users_changed().await;
+        Ok(self.group_revision)
     }
 
     /// Returns the etcd's newest revision, and retries for a while if the etcd does not respond.
     async fn newest_in_source(&mut self) -> Result<i64, Error> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            let asked = async { self.source.connect().await?.revision().await };
-            if let Ok(newest) = asked.await {
+            let lookup = async { self.source.connect().await?.revision().await };
+            if let Ok(newest) = lookup.await {
                 return Ok(newest);
             }
-            self.wait_until(
+            self.sleep_before_retry(
                 deadline,
                 "the etcd does not answer: whether that was its last one is not known",
             )
@@ -217,12 +217,12 @@ impl Follower {
     }
 
     /// Synchronises the leases a last time, and renews them all, so that their owners have time to switch to the group.
-    async fn settle_leases(&mut self) -> Result<(), Error> {
+    async fn finish_leases(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        while let Err(failure) = self.compare_leases().await {
+        while let Err(failure) = self.sync_leases().await {
             let unknown = format!("its leases may not be those of the etcd: {failure}");
-            self.wait_until(deadline, &unknown).await?;
-            self.change_node().await;
+            self.sleep_before_retry(deadline, &unknown).await?;
+            self.switch_node().await;
         }
         self.leases.renew_all();
         while !self.leases.are_renewed() && Instant::now() < deadline {
@@ -232,7 +232,7 @@ impl Follower {
     }
 
     /// Sleeps before a retry. Fails with the reason `why` if the deadline passes or a stop is requested.
-    async fn wait_until(&mut self, deadline: Instant, why: &str) -> Result<(), Error> {
+    async fn sleep_before_retry(&mut self, deadline: Instant, why: &str) -> Result<(), Error> {
         tokio::select! {
             () = self.stop.notified() => Err(self.incomplete(why)),
             () = tokio::time::sleep_until(deadline) => Err(self.incomplete(why)),
@@ -242,15 +242,15 @@ impl Follower {
 
     /// Reports how far the group is behind, if a report is due.
     fn report_progress(&mut self) {
-        let is_behind = self.at < self.newest;
-        let is_due = self.last_report.is_none_or(|(at, was_behind)| {
-            is_behind || was_behind || at.elapsed() >= IDLE_REPORT_PERIOD
+        let is_behind = self.group_revision < self.newest;
+        let must_report = self.last_report.is_none_or(|(reported_at, was_behind)| {
+            is_behind || was_behind || reported_at.elapsed() >= IDLE_REPORT_PERIOD
         });
-        if !is_due {
+        if !must_report {
             return;
         }
         self.last_report = Some((Instant::now(), is_behind));
-        (self.on_progress)(self.at, self.newest - self.at);
+        (self.on_progress)(self.group_revision, self.newest - self.group_revision);
     }
 
     async fn replay_changes(&mut self, changes: Changes) -> Result<(), Error> {
@@ -260,18 +260,18 @@ impl Follower {
             .chunk_by(|one, next| revision_of(one) == revision_of(next))
         {
             let revision = revision_of(&events[0]);
-            if revision <= self.at {
+            if revision <= self.group_revision {
                 // A restarted watch repeats revisions.
                 continue;
             }
-            if revision != self.at + 1 {
+            if revision != self.group_revision + 1 {
                 return Err(self.refuse(&format!(
                     "the etcd does not tell what revision {} has changed: does its user have the role `root`?",
-                    self.at + 1
+                    self.group_revision + 1
                 )));
             }
             self.replay(revision, events).await?;
-            self.at = revision;
+            self.group_revision = revision;
         }
         Ok(())
     }
@@ -285,17 +285,19 @@ impl Follower {
             if id != 0 && !self.leases.has(id) {
                 self.grant_from_source(id).await?;
             } else {
-                self.correct_lease(id).await?;
+                self.correct_guessed_ttl(id).await?;
             }
         }
         if let Some(txn) = replay::transaction(revision, events) {
-            return self.send_until_applied(revision, Step::Txn(txn)).await;
+            return self
+                .send_until_applied(revision, ReplayRequest::Txn(txn))
+                .await;
         }
         if let Some(lease) = self.revoked_lease(events).await? {
-            self.send_until_applied(revision, Step::Revoke(lease))
+            self.send_until_applied(revision, ReplayRequest::Revoke(lease))
                 .await?;
             self.leases.remove(lease);
-            self.guessed.remove(&lease);
+            self.guessed_leases.remove(&lease);
             return Ok(());
         }
         // The revision has too many changes for one transaction, so adjacent deletions are merged into ranges.
@@ -310,7 +312,8 @@ impl Follower {
                 events.len()
             ))
         })?;
-        self.send_until_applied(revision, Step::Txn(txn)).await
+        self.send_until_applied(revision, ReplayRequest::Txn(txn))
+            .await
     }
 
     /// Returns the lease whose keys are exactly those that the events delete, if there is one. Revoking it can delete more keys
@@ -344,14 +347,18 @@ impl Follower {
     }
 
     /// Sends a request, and retries it until the group is at this revision.
-    async fn send_until_applied(&mut self, revision: i64, step: Step) -> Result<(), Error> {
+    async fn send_until_applied(
+        &mut self,
+        revision: i64,
+        replay_request: ReplayRequest,
+    ) -> Result<(), Error> {
         loop {
-            let sent = step.send(&self.client, &self.target.group).await;
-            let reached = match sent {
+            let outcome = replay_request.send(&self.client, &self.target.group).await;
+            let reached = match outcome {
                 Ok(header) => header.map_or(0, |header| header.revision),
                 // A lease has expired in the group, and [`Leases`] has not noticed that yet.
                 Err(status) if EtcdError::LeaseNotFound.matches(&status) => {
-                    if let Step::Txn(txn) = &step {
+                    if let ReplayRequest::Txn(txn) = &replay_request {
                         for id in leases_of(txn) {
                             self.grant_from_source(id).await?;
                         }
@@ -364,7 +371,7 @@ impl Follower {
                         // A group at its quota accepts hardly any put until it is compacted.
                         self.compact().await.ok();
                     }
-                    self.pause(&status).await?;
+                    self.recover_from_transient(&status).await?;
                     self.revision().await?
                 }
                 Err(status) => {
@@ -383,8 +390,8 @@ impl Follower {
 
     /// Returns the group's current revision, from the header of a minimal read.
     async fn revision(&mut self) -> Result<i64, Error> {
-        let nothing = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
-        Ok(nothing.header.map_or(0, |header| header.revision))
+        let response = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
+        Ok(response.header.map_or(0, |header| header.revision))
     }
 
     fn foreign_write_error(&self, reached: i64, revision: i64) -> Error {
@@ -395,11 +402,14 @@ impl Follower {
     }
 
     fn incomplete(&self, why: &str) -> Error {
-        self.refuse(&format!("it has all up to revision {}, but {why}", self.at))
+        self.refuse(&format!(
+            "it has all up to revision {}, but {why}",
+            self.group_revision
+        ))
     }
 
     fn refuse(&self, why: &str) -> Error {
-        refused(format!("group {}: {why}", self.shown))
+        refused(format!("group {}: {why}", self.display_name))
     }
 
     /// Makes a call to the group, and retries it after each transient error.
@@ -410,14 +420,16 @@ impl Follower {
         loop {
             match call(&self.client, &self.target.group).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if is_transient(&status) => self.pause(&status).await?,
+                Err(status) if is_transient(&status) => {
+                    self.recover_from_transient(&status).await?
+                }
                 Err(status) => return Err(self.client.failure("import", status)),
             }
         }
     }
 
     /// Warns of a transient error, waits briefly, and connects to another node.
-    async fn pause(&mut self, status: &Status) -> Result<(), Error> {
+    async fn recover_from_transient(&mut self, status: &Status) -> Result<(), Error> {
         let message = status.message();
         let advice = if EtcdError::NoSpace.matches(status) {
             " (its nodes need more room, or a higher `serve --group-quota`)"
@@ -426,23 +438,26 @@ impl Follower {
         };
         self.target.warn(&format!(
             "group {}: {message}{advice}; trying again",
-            self.shown
+            self.display_name
         ));
         loop {
             tokio::select! {
                 () = self.stop.notified() => {
-                    return Err(self.refuse(&format!("it is at revision {} or one later, and does not answer: {message}", self.at)));
+                    return Err(self.refuse(&format!(
+                        "it is at revision {} or one later, and does not answer: {message}",
+                        self.group_revision
+                    )));
                 }
                 () = tokio::time::sleep(RETRY_PERIOD) => {}
             }
-            if self.change_node().await {
+            if self.switch_node().await {
                 return Ok(());
             }
         }
     }
 
     /// Connects to another node of the group. Returns whether one was reachable.
-    async fn change_node(&mut self) -> bool {
+    async fn switch_node(&mut self) -> bool {
         self.target.rotate_endpoints();
         let connected = self.target.connect().await;
         connected.map(|client| self.client = client).is_ok()
@@ -450,13 +465,13 @@ impl Follower {
 }
 
 /// The request that reproduces one revision.
-enum Step {
+enum ReplayRequest {
     Txn(TxnRequest),
     /// Revokes the lease with this id, which deletes its keys.
     Revoke(i64),
 }
 
-impl Step {
+impl ReplayRequest {
     async fn send(
         &self,
         client: &Client,

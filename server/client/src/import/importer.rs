@@ -56,11 +56,11 @@ impl Importer {
         options: ImportOptions,
         send: impl FnOnce(Parts) -> S,
     ) -> Result<ImportResponse, E> {
-        let (client, own) = (&self.client, self.member.clone());
+        let (client, member_config) = (&self.client, self.member.clone());
         let group = ImportRequest {
             part: Some(Part::Group(GroupConfig {
                 group_id,
-                members: vec![own],
+                members: vec![member_config],
             })),
             options: Some(options),
         };
@@ -81,7 +81,7 @@ impl Importer {
                 .expect("the queue has room for two");
         }
         // This second sender keeps the stream open if `send` fails.
-        let unfinished = sender.clone();
+        let abort_sender = sender.clone();
         let mut admin = client.admin();
         let importing = admin.import(Request::new(ReceiverStream::new(receiver)));
         tokio::pin!(importing);
@@ -91,11 +91,11 @@ impl Importer {
                 if let Err(failure) = result {
                     // A regular end of the stream would make the data look complete. Sending the group a second time aborts the
                     // import.
-                    let abort = async { tokio::join!(unfinished.send(group), importing) };
+                    let abort = async { tokio::join!(abort_sender.send(group), importing) };
                     tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
                     return Err(failure);
                 }
-                drop(unfinished);
+                drop(abort_sender);
                 importing.await
             }
         };

@@ -34,7 +34,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between keep-alive pings. etcd accepts at most one in 5 s.
 const PING_PERIOD: Duration = Duration::from_secs(10);
 /// As both the key and the end of a range, this selects all keys.
-const ALL: &[u8] = b"\0";
+const ALL_KEYS: &[u8] = b"\0";
 
 /// A shared round-robin counter that selects the member for the next connection. It advances after each failure, because a member
 /// that accepts connections may still fail to respond.
@@ -105,28 +105,28 @@ impl Source {
 
     /// Connects to a member that can be reached.
     pub(super) async fn connect(&self) -> Result<Link, Error> {
-        let mut last = refused("--from is empty".to_owned());
+        let mut last_failure = refused("--from is empty".to_owned());
         for _ in &self.members {
             match self.connect_next().await {
                 Ok(link) => return Ok(link),
-                Err(failure) => last = failure,
+                Err(failure) => last_failure = failure,
             }
         }
-        Err(last)
+        Err(last_failure)
     }
 
     /// Connects to a member that passes a linearizable read. A member that is behind or partitioned would return a stale snapshot
     /// and stale leases without any error.
     pub(super) async fn connect_current(&self) -> Result<Link, Error> {
-        let mut last = refused("--from is empty".to_owned());
+        let mut last_failure = refused("--from is empty".to_owned());
         for _ in &self.members {
             let link = self.connect().await?;
             match link.revision().await {
                 Ok(_) => return Ok(link),
-                Err(failure) => last = failure,
+                Err(failure) => last_failure = failure,
             }
         }
-        Err(last)
+        Err(last_failure)
     }
 
     async fn connect_next(&self) -> Result<Link, Error> {
@@ -150,8 +150,8 @@ impl Source {
         }
     }
 
-    /// Streams a snapshot of the etcd into `to`.
-    pub async fn send_snapshot(&self, to: Parts) -> Result<(), Error> {
+    /// Streams a snapshot of the etcd into `sender`.
+    pub async fn send_snapshot(&self, sender: Parts) -> Result<(), Error> {
         let link = self.connect_current().await?;
         let mut maintenance =
             MaintenanceClient::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
@@ -159,7 +159,7 @@ impl Source {
         let mut parts = link.message(maintenance.snapshot(request).await)?;
         while let Some(part) = parts.next().await {
             let part = part.map_err(|status| link.failure(&status))?;
-            if to.send(data_part(part.blob.to_vec())).await.is_err() {
+            if sender.send(data_part(part.blob.to_vec())).await.is_err() {
                 break;
             }
         }
@@ -232,7 +232,7 @@ impl Link {
     /// Reads only the response header at this revision, where 0 means the newest.
     async fn header_at(&self, revision: i64) -> Result<Option<ResponseHeader>, Status> {
         let request = self.request_with_timeout(RangeRequest {
-            key: Bytes::from_static(ALL),
+            key: Bytes::from_static(ALL_KEYS),
             revision,
             count_only: true,
             ..RangeRequest::default()
@@ -268,16 +268,16 @@ impl Link {
     /// Watches all keys from a revision on.
     pub(super) async fn watch(&self, start_revision: i64) -> Result<WatchStream, Error> {
         let create = WatchCreateRequest {
-            key: Bytes::from_static(ALL),
-            range_end: Bytes::from_static(ALL),
+            key: Bytes::from_static(ALL_KEYS),
+            range_end: Bytes::from_static(ALL_KEYS),
             start_revision,
             ..WatchCreateRequest::default()
         };
         let create = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        let (sender, further) = mpsc::channel(1);
-        let requests = tokio_stream::once(create).chain(ReceiverStream::new(further));
+        let (sender, later_requests) = mpsc::channel(1);
+        let requests = tokio_stream::once(create).chain(ReceiverStream::new(later_requests));
         let mut request = self.request(requests);
         // Require a leader. A partitioned member would otherwise send neither events nor an error.
         let metadata = request.metadata_mut();
@@ -303,7 +303,7 @@ impl Link {
             Err(status) => return Err(self.failure(&status)),
         }
         let mut stream = self.watch(1).await?;
-        let asked = tokio::time::timeout(CALL_TIMEOUT, async {
+        let lookup = tokio::time::timeout(CALL_TIMEOUT, async {
             loop {
                 match stream.next().await {
                     // This response only confirms the watch. The next one reports the compaction.
@@ -313,7 +313,7 @@ impl Link {
                 }
             }
         });
-        asked.await.unwrap_or(Ok(None))
+        lookup.await.unwrap_or(Ok(None))
     }
 }
 

@@ -38,13 +38,14 @@ pub struct Takeover {
 /// Returns the nodes that can take a replica. An unknown health counts as up, because a new leader of the directory has not heard
 /// from all nodes yet.
 pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
-    let up = directory
+    let healthy = directory
         .survey
         .nodes
         .iter()
         .filter(|node| matches!(node.health(), Health::Up | Health::Unknown))
         .filter(|node| node.capacity_bytes == 0 || node.used_bytes < node.capacity_bytes);
-    up.flat_map(|node| &node.record)
+    healthy
+        .flat_map(|node| &node.record)
         .filter(|record| record.wish() == Wish::Active)
         .map(|record| record.node_id)
         .collect()
@@ -59,11 +60,15 @@ impl Takeover {
     /// Fails early, before any change, if the directory would refuse the import. `present` has the cluster's groups.
     pub fn check(&self, directory: &Directory, present: &[GroupRecord]) -> Result<(), Error> {
         let (Target::Live(group) | Target::Absent(group)) = &self.target;
-        let is_holder = |other: &&GroupRecord| {
+        let has_same_name = |other: &&GroupRecord| {
             matches!(other.state(), State::Creating | State::Active) && other.name == group.name
         };
-        let is_new = matches!(self.target, Target::Absent(_)) && !group.name.is_empty();
-        if let Some(holder) = present.iter().find(is_holder).filter(|_| is_new) {
+        let needs_free_name = matches!(self.target, Target::Absent(_)) && !group.name.is_empty();
+        if let Some(holder) = present
+            .iter()
+            .find(has_same_name)
+            .filter(|_| needs_free_name)
+        {
             let (name, id) = (escape(group.name.as_bytes()), holder.group_id);
             return Err(directory.refused(format!("the name {name} is taken by group {id}")));
         }
@@ -101,7 +106,7 @@ impl Takeover {
         on_progress: impl FnMut(&Progress),
     ) -> Result<Changed, E> {
         let new = self
-            .step(directory, importer, (0, 0))
+            .send_step(directory, importer, (0, 0))
             .await?
             .groups
             .pop()
@@ -123,7 +128,9 @@ impl Takeover {
                 return Err(failure);
             }
         };
-        let mut changed = self.step(directory, 0, (new.group_id, revision)).await?;
+        let mut changed = self
+            .send_step(directory, 0, (new.group_id, revision))
+            .await?;
         for group in changed
             .groups
             .iter()
@@ -142,7 +149,7 @@ impl Takeover {
 
     /// Sends one of the import's two requests to the directory. The first names the `importer` node, and creates the import's
     /// record. The second names the import and its first revision, and gives it the tenant. Unused arguments are 0.
-    async fn step(
+    async fn send_step(
         &self,
         directory: &Directory,
         importer: u32,
@@ -173,12 +180,12 @@ impl Takeover {
 
     /// Deletes the group of a failed import, and reports the outcome as a warning.
     async fn undo(&self, directory: &Directory, new: &GroupRecord) {
-        let leftover = DeleteGroupRequest {
+        let deletion = DeleteGroupRequest {
             group: new.group_id.to_string(),
             is_immediate: true,
             is_forced: true,
         };
-        let import = match directory.delete_group(leftover).await {
+        let import = match directory.delete_group(deletion).await {
             Ok(_) => "the import is undone".to_owned(),
             Err(error) => format!("the next attempt deletes {}: {error}", group_title(new)),
         };

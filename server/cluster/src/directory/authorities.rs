@@ -36,7 +36,7 @@ impl Directory {
             ));
         }
         let refuse = |why: String| Err(Status::failed_precondition(why));
-        let older = self.catalog.older_nodes();
+        let older = self.catalog.nodes_on_older_release();
         if !older.is_empty() {
             return refuse(format!(
                 "the nodes {} know no authorities of tenants: upgrade or retire them",

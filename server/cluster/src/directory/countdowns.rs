@@ -17,21 +17,21 @@ use super::Directory;
 use super::groups::purged;
 
 /// The time of a leader's first save. Later intervals double. The early save lets countdowns advance even in short terms.
-const FIRST_SAVE: Duration = Duration::from_secs(30);
+const FIRST_SAVE_TIME: Duration = Duration::from_secs(30);
 /// The maximum interval between two saves of the purge countdowns. Saves are rare, because every node fetches each changed
 /// record.
-pub(super) const PURGE_SAVES: Duration = Duration::from_secs(3600);
+pub(super) const MAX_PURGE_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum interval between two saves of the maintenance countdowns.
-pub(super) const MAINTENANCE_SAVES: Duration = Duration::from_secs(60);
+pub(super) const MAX_MAINTENANCE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A countdown as a record stores it: the end date and the remaining time, both in milliseconds.
-type Recorded = (u64, u64);
+type StoredCountdown = (u64, u64);
 
 /// The countdowns of one kind of record.
 #[derive(Debug)]
 pub(super) struct Countdowns {
     /// The deadline on the leader's clock by group or node id, with the recorded values from which it was calculated.
-    ends: BTreeMap<u32, (Recorded, Duration)>,
+    deadlines: BTreeMap<u32, (StoredCountdown, Duration)>,
     max_interval: Duration,
     next_save: Duration,
     /// Whether the current round writes the remaining times to the records.
@@ -41,9 +41,9 @@ pub(super) struct Countdowns {
 impl Countdowns {
     pub fn new(max_interval: Duration) -> Self {
         Self {
-            ends: BTreeMap::new(),
+            deadlines: BTreeMap::new(),
             max_interval,
-            next_save: FIRST_SAVE,
+            next_save: FIRST_SAVE_TIME,
             is_saving: false,
         }
     }
@@ -58,20 +58,24 @@ impl Countdowns {
 
     /// Starts a countdown unless it is already running. `default_millis` applies to records of earlier releases, which have no
     /// remaining time.
-    fn track(&mut self, id: u32, recorded: Recorded, default_millis: u64, led: Duration) {
-        if self.ends.get(&id).is_none_or(|known| known.0 != recorded) {
+    fn track(&mut self, id: u32, recorded: StoredCountdown, default_millis: u64, led: Duration) {
+        if self
+            .deadlines
+            .get(&id)
+            .is_none_or(|known| known.0 != recorded)
+        {
             let left = match recorded.1 {
                 0 => default_millis,
                 left => left,
             };
             let end = led + Duration::from_millis(left);
-            self.ends.insert(id, (recorded, end));
+            self.deadlines.insert(id, (recorded, end));
         }
     }
 
     /// Returns the remaining milliseconds if the countdown has expired, or if this round saves the countdowns.
-    fn due(&self, id: u32, led: Duration) -> Option<u64> {
-        let left = self.ends.get(&id)?.1.saturating_sub(led).as_millis();
+    fn remaining_millis_to_write(&self, id: u32, led: Duration) -> Option<u64> {
+        let left = self.deadlines.get(&id)?.1.saturating_sub(led).as_millis();
         (left == 0 || self.is_saving).then(|| u64::try_from(left).unwrap_or(u64::MAX))
     }
 }
@@ -85,10 +89,10 @@ impl Directory {
     pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
         let same_name = self.catalog.groups().filter(|it| it.name == group.name);
         let dates = same_name.map(|it| it.purge_at_millis.saturating_add(1));
-        let by_clock = self.now.millis.saturating_add(self.kept_millis);
+        let by_wall_clock = self.now.millis.saturating_add(self.kept_millis);
         GroupRecord {
             state: State::Deleted.into(),
-            purge_at_millis: dates.fold(by_clock, u64::max),
+            purge_at_millis: dates.fold(by_wall_clock, u64::max),
             purge_in_millis: self.kept_millis,
             ..group.clone()
         }
@@ -101,7 +105,7 @@ impl Directory {
             let recorded = (group.purge_at_millis, group.purge_in_millis);
             self.purges.track(id, recorded, self.kept_millis, led);
         } else {
-            self.purges.ends.remove(&id);
+            self.purges.deadlines.remove(&id);
         }
     }
 
@@ -111,10 +115,10 @@ impl Directory {
             let (id, date) = (node.node_id, node.maintenance_end_millis);
             if node.wish() == Wish::Maintenance {
                 let recorded = (date, node.maintenance_left_millis);
-                let by_clock = date.saturating_sub(self.now.millis);
-                (self.maintenances).track(id, recorded, by_clock, self.now.led);
+                let by_wall_clock = date.saturating_sub(self.now.millis);
+                (self.maintenances).track(id, recorded, by_wall_clock, self.now.led);
             } else {
-                self.maintenances.ends.remove(&id);
+                self.maintenances.deadlines.remove(&id);
             }
         }
     }
@@ -122,8 +126,8 @@ impl Directory {
     /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. A group is skipped until its own log
     /// has the deletion, which means that it has no pending fence.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        for &id in self.purges.ends.keys() {
-            let Some(left) = self.purges.due(id, self.now.led) else {
+        for &id in self.purges.deadlines.keys() {
+            let Some(left) = self.purges.remaining_millis_to_write(id, self.now.led) else {
                 continue;
             };
             let old = changed.get(&id).or(self.catalog.group(id));
@@ -137,7 +141,10 @@ impl Directory {
 
     /// Saves the remaining time of a node's maintenance. At its end, the node's desired state (`Wish`) becomes active again.
     pub(super) fn count_down_maintenance(&self, node: &mut NodeRecord) {
-        if let Some(left) = self.maintenances.due(node.node_id, self.now.led) {
+        if let Some(left) = self
+            .maintenances
+            .remaining_millis_to_write(node.node_id, self.now.led)
+        {
             node.maintenance_left_millis = left;
             if left == 0 {
                 node.set_wish(Wish::Active);

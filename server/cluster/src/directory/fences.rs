@@ -49,10 +49,12 @@ impl Directory {
         mut new: GroupRecord,
         fencing: Fencing,
     ) -> Result<Change, Status> {
-        let differs = (&old.name, is_live(old), is_sealed(old))
+        let changes_name_or_seal = (&old.name, is_live(old), is_sealed(old))
             != (&new.name, is_live(&new), is_sealed(&new));
         // No fence is used if none is needed, or if a node runs a release that cannot apply one.
-        if !(differs || old.pending.is_some()) || !self.catalog.older_nodes().is_empty() {
+        if !(changes_name_or_seal || old.pending.is_some())
+            || !self.catalog.nodes_on_older_release().is_empty()
+        {
             return Ok(Change::of_group(old, without_pending_fence(new)));
         }
         if fencing == Fencing::Forced {
@@ -61,7 +63,7 @@ impl Directory {
             return Ok(change);
         }
         let pending = new.pending.get_or_insert_default();
-        if differs && is_live(old) {
+        if changes_name_or_seal && is_live(old) {
             self.check_quorum(old)?;
             if !old.name.is_empty() && !pending.names.contains(&old.name) {
                 pending.names.push(old.name.clone());
@@ -70,7 +72,7 @@ impl Directory {
         Ok(Change::of_group(old, new))
     }
 
-    fn down(&self, nodes: impl Iterator<Item = u32>) -> Vec<u32> {
+    fn down_nodes(&self, nodes: impl Iterator<Item = u32>) -> Vec<u32> {
         nodes
             .filter(|node| self.health(*node) != Health::Up)
             .collect()
@@ -79,25 +81,25 @@ impl Directory {
     /// Fails if the group clearly has no quorum to log a fence. All other members count as votes, because a record does not say
     /// which of them are witnesses.
     pub(super) fn check_quorum(&self, group: &GroupRecord) -> Result<(), Status> {
-        let down = self.down(group.nodes.iter().copied());
-        if 2 * down.len() < group.nodes.len() + group.other_members.len() {
+        let down_nodes = self.down_nodes(group.nodes.iter().copied());
+        if 2 * down_nodes.len() < group.nodes.len() + group.other_members.len() {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
             "nothing was changed: group {} has no quorum to log this, because its nodes {} are down: start them, or add --force",
             label(group),
-            list(&down)
+            list(&down_nodes)
         )))
     }
 
     /// Returns the warning for a forced change, if some members are down and may therefore keep serving.
     pub(super) fn unfenced_warning(&self, group: &GroupRecord) -> Option<String> {
-        let down = self.down(members(group));
-        (!down.is_empty()).then(|| {
+        let down_nodes = self.down_nodes(members(group));
+        (!down_nodes.is_empty()).then(|| {
             format!(
                 "group {} has not logged the change: the nodes {} may serve it as before until they reach the cluster",
                 group.group_id,
-                list(&down)
+                list(&down_nodes)
             )
         })
     }

@@ -24,7 +24,7 @@ use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
 /// The maximum total size of the keys and values of a group's labels. Every node keeps them in memory.
-const LABEL_BYTES: usize = 4096;
+const MAX_LABEL_BYTES: usize = 4096;
 
 /// Returns the tombstone of a purged group. It keeps the credential revocations, because a restore must not undo them.
 pub(super) fn purged(group: GroupRecord) -> GroupRecord {
@@ -46,7 +46,7 @@ pub(super) fn purged(group: GroupRecord) -> GroupRecord {
 }
 
 /// Allocates the id of a new group.
-pub(super) fn take_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
+pub(super) fn allocate_group_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
     if cluster.next_group_id >= FIRST_DIRECTORY_ID {
         return Err(Status::resource_exhausted(
             "the directory has used all group ids",
@@ -56,12 +56,12 @@ pub(super) fn take_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
     Ok(cluster.next_group_id - 1)
 }
 
-fn checked_name(name: &str) -> Result<(), Status> {
+fn validate_name(name: &str) -> Result<(), Status> {
     check_name(name).map_err(|refusal| Status::invalid_argument(format!("{name:?}: {refusal}")))
 }
 
 /// Returns the `old` policy, overridden by the settings that `new` has.
-fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
+fn merged_policy(old: Option<Policy>, new: Option<Policy>) -> Policy {
     let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
     Policy {
         quota_bytes: new.quota_bytes.or(old.quota_bytes),
@@ -76,7 +76,7 @@ fn merged(old: Option<Policy>, new: Option<Policy>) -> Policy {
 
 impl Directory {
     /// Finds a tenant's group. Fails for the directory's own group, which operators may not change.
-    pub(super) fn tenant(&self, group: &str) -> Result<&GroupRecord, Status> {
+    pub(super) fn find_tenant_group(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
             return Err(Status::failed_precondition(format!(
@@ -90,7 +90,7 @@ impl Directory {
     pub(super) fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
         let old = old.filter(|old| is_live(old));
         if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
-            checked_name(&new.name)?;
+            validate_name(&new.name)?;
             if let [other, ..] = self.catalog.named(&new.name) {
                 return Err(Status::already_exists(format!(
                     "the name {} is taken by group {other}",
@@ -99,7 +99,7 @@ impl Directory {
             }
             if let Some(other) = self
                 .catalog
-                .former_holder(&new.name)
+                .former_name_holder(&new.name)
                 .filter(|other| *other != new.group_id)
             {
                 return Err(Status::failed_precondition(format!(
@@ -127,9 +127,9 @@ impl Directory {
             .labels
             .iter()
             .map(|(key, value)| key.len() + value.len());
-        if labels.sum::<usize>() > LABEL_BYTES || new.labels.contains_key("") {
+        if labels.sum::<usize>() > MAX_LABEL_BYTES || new.labels.contains_key("") {
             return Err(Status::invalid_argument(format!(
-                "each label needs a key, and a group's labels have at most {LABEL_BYTES} bytes"
+                "each label needs a key, and a group's labels have at most {MAX_LABEL_BYTES} bytes"
             )));
         }
         Ok(())
@@ -138,17 +138,18 @@ impl Directory {
     /// Fails if a node or another group uses the port. A deleted group uses its port until it has logged its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
         let groups = self.catalog.ports().get(&port).into_iter().flatten();
-        let unsealed = self.catalog.pending().filter(|other| {
+        let awaiting_fence = self.catalog.pending().filter(|other| {
             other.group_id != group
                 && other
                     .policy
                     .is_some_and(|policy| policy.port == u32::from(port))
         });
-        let groups = groups.chain(unsealed.map(|other| &other.group_id));
+        let groups = groups.chain(awaiting_fence.map(|other| &other.group_id));
         let groups = groups.map(|group| format!("group {group}"));
-        let has_it = |text: &String| address(text).is_some_and(|address| address.port == port);
-        let nodes = self.serving_nodes();
-        let nodes = nodes.filter(|node| has_it(&node.api_address) || has_it(&node.raft_address));
+        let uses_port = |text: &String| address(text).is_some_and(|address| address.port == port);
+        let nodes = self.unretired_nodes();
+        let nodes =
+            nodes.filter(|node| uses_port(&node.api_address) || uses_port(&node.raft_address));
         let mut owners = groups.chain(nodes.map(|node| format!("node {}", node.node_id)));
         owners.next().map_or(Ok(()), |owner| {
             Err(Status::already_exists(format!(
@@ -169,23 +170,26 @@ impl Directory {
     pub fn create_groups(&mut self, request: &CreateGroupsRequest) -> Result<Change, Status> {
         let mut cluster = self.cluster();
         let voters = check_voters(request.voters, cluster.default_voters)?;
-        let policy = merged(None, request.policy);
+        let policy = merged_policy(None, request.policy);
         if request.names.is_empty() || (policy.port != 0 && request.names.len() > 1) {
             return Err(Status::invalid_argument(
                 "name at least one group, and with a port exactly one",
             ));
         }
-        let (mut change, mut seen) = (Change::default(), BTreeSet::new());
+        let (mut change, mut seen_names) = (Change::default(), BTreeSet::new());
         for name in &request.names {
-            checked_name(name)?;
-            if !seen.insert(name) {
+            validate_name(name)?;
+            if !seen_names.insert(name) {
                 return Err(Status::invalid_argument(format!("{name} is named twice")));
             }
             if !self.catalog.named(name).is_empty() {
-                change.response.existing.push(self.existing(name, request)?);
+                change
+                    .response
+                    .existing
+                    .push(self.existing_group_id(name, request)?);
                 continue;
             }
-            let id = take_id(&mut cluster)?;
+            let id = allocate_group_id(&mut cluster)?;
             let group = GroupRecord {
                 group_id: id,
                 tenant_id: id,
@@ -199,8 +203,8 @@ impl Directory {
             self.check(None, &group)?;
             change.groups.push(group);
         }
-        let placed =
-            (change.groups.iter_mut()).try_for_each(|group| self.place(group, request.zones));
+        let placed = (change.groups.iter_mut())
+            .try_for_each(|group| self.place_voters(group, request.zones));
         if let Err(status) = placed {
             (change.groups.iter()).for_each(|group| self.planner.remove_group(group.group_id));
             return Err(status);
@@ -214,11 +218,11 @@ impl Directory {
     }
 
     /// Returns the id of the existing group with this name if its settings match the request. This makes creation idempotent.
-    fn existing(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
+    fn existing_group_id(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
         let group = self.catalog.find(name)?;
         let mut labels = request.labels.iter();
         let is_same = [0, group.voters].contains(&request.voters)
-            && merged(group.policy, request.policy) == merged(group.policy, None)
+            && merged_policy(group.policy, request.policy) == merged_policy(group.policy, None)
             && labels.all(|(key, value)| group.labels.get(key) == Some(value));
         is_same.then_some(group.group_id).ok_or_else(|| {
             Status::already_exists(format!(
@@ -230,12 +234,12 @@ impl Directory {
     }
 
     /// Lets the planner choose the voters of a new group, which become its initial members (`founders`).
-    fn place(&mut self, group: &mut GroupRecord, min_zones: u32) -> Result<(), Status> {
+    fn place_voters(&mut self, group: &mut GroupRecord, min_zones: u32) -> Result<(), Status> {
         let placed = self.planner.place(group.group_id, group.voters as usize);
         group.nodes = placed.map_err(|error| Status::failed_precondition(error.to_string()))?;
         group.nodes.sort_unstable();
         group.founders.clone_from(&group.nodes);
-        let zones = self.zones(&group.nodes);
+        let zones = self.count_zones(&group.nodes);
         if zones < min_zones as usize {
             return Err(Status::failed_precondition(format!(
                 "the voters of group {} can be spread over {zones} zones, not over {min_zones}: start nodes in further zones",
@@ -245,16 +249,20 @@ impl Directory {
         Ok(())
     }
 
-    fn zones(&self, nodes: &[u32]) -> usize {
+    fn count_zones(&self, nodes: &[u32]) -> usize {
         let nodes = nodes.iter().filter_map(|node| self.catalog.node(*node));
         nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns a warning if a replicated group spans fewer than three zones, so that one zone has a majority of its voters.
     fn zone_warning(&self, groups: &[GroupRecord]) -> Option<String> {
-        let has_zones = self.serving_nodes().any(|node| !node.zone.is_empty());
-        let is_exposed = |group: &&GroupRecord| group.voters > 1 && self.zones(&group.nodes) < 3;
-        let group = groups.iter().find(is_exposed).filter(|_| has_zones)?;
+        let has_zones = self.unretired_nodes().any(|node| !node.zone.is_empty());
+        let spans_too_few_zones =
+            |group: &&GroupRecord| group.voters > 1 && self.count_zones(&group.nodes) < 3;
+        let group = groups
+            .iter()
+            .find(spans_too_few_zones)
+            .filter(|_| has_zones)?;
         Some(format!(
             "too few zones: most voters of group {} share one, whose loss stops the group; it is spread when a third zone has a node",
             group.name
@@ -263,7 +271,7 @@ impl Directory {
 
     /// Changes a group's name, policy, labels or placement.
     pub fn update_group(&self, request: &UpdateGroupRequest) -> Result<Change, Status> {
-        let old = self.tenant(&request.group)?;
+        let old = self.find_tenant_group(&request.group)?;
         if !is_live(old) {
             return Err(Status::not_found(format!(
                 "group {} was deleted",
@@ -272,7 +280,7 @@ impl Directory {
         }
         let mut new = old.clone();
         new.name = request.name.clone().unwrap_or(new.name);
-        let policy = new.policy.insert(merged(old.policy, request.policy));
+        let policy = new.policy.insert(merged_policy(old.policy, request.policy));
         for setting in request.unset() {
             match setting {
                 Setting::Quota => policy.quota_bytes = None,
@@ -317,8 +325,8 @@ impl Directory {
     /// Sets the number of voters. If that number falls below three or below the cluster's default, `former_voters` records the
     /// previous one.
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
-        let usual = self.cluster().default_voters.max(3);
-        let former = group.former_voters.max(group.voters).min(usual);
+        let normal_voters = self.cluster().default_voters.max(3);
+        let former = group.former_voters.max(group.voters).min(normal_voters);
         (group.voters, group.former_voters) = (voters, if voters < former { former } else { 0 });
     }
 
@@ -368,8 +376,8 @@ impl Directory {
             ));
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
-        let named = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
-        let voters = check_voters(named, check_voters(request.voters, 0)?)?;
+        let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
+        let voters = check_voters(destination_count, check_voters(request.voters, 0)?)?;
         if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
         {
             return Err(Status::invalid_argument(
@@ -382,8 +390,8 @@ impl Directory {
                 self.active_nodes().count()
             ));
         }
-        let may_stay = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
-        let mut new = destination.iter().filter(|id| !may_stay(**id));
+        let is_remaining_voter = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
+        let mut new = destination.iter().filter(|id| !is_remaining_voter(**id));
         if let Some(node) = new.find(|id| {
             !self.planner.is_staying(**id) || self.active_nodes().all(|it| it.node_id != **id)
         }) {
@@ -396,19 +404,24 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns the most recently deleted group that has this name and passes `test`.
-    fn last_deleted(&self, name: &str, test: fn(&GroupRecord) -> bool) -> Option<&GroupRecord> {
-        let deleted = (self.catalog.groups()).filter(|group| group.name == name && test(group));
+    /// Returns the most recently deleted group that has this name and passes `predicate`.
+    fn last_deleted(
+        &self,
+        name: &str,
+        predicate: fn(&GroupRecord) -> bool,
+    ) -> Option<&GroupRecord> {
+        let deleted =
+            (self.catalog.groups()).filter(|group| group.name == name && predicate(group));
         deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
     /// Deletes a group: seals it against clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
-        let old = self.tenant(&request.group).or_else(|status| {
-            let is_free = self.catalog.named(&request.group).is_empty();
+        let old = self.find_tenant_group(&request.group).or_else(|status| {
+            let is_name_free = self.catalog.named(&request.group).is_empty();
             let deleted = self.last_deleted(&request.group, |group| !is_live(group));
             deleted
-                .filter(|_| is_free && !request.group.is_empty())
+                .filter(|_| is_name_free && !request.group.is_empty())
                 .ok_or(status)
         })?;
         let mut new = old.clone();
@@ -431,7 +444,7 @@ impl Directory {
         });
         let old = match deleted.filter(|_| !request.group.is_empty()) {
             Some(group) => group,
-            None => self.tenant(&request.group)?,
+            None => self.find_tenant_group(&request.group)?,
         };
         if old.state() == State::Purged {
             return Err(Status::not_found(format!(

@@ -20,7 +20,7 @@ use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, PendingFence, Sighting};
 
 use super::Directory;
-use crate::internal::recovery::{has_member, is_unrecorded};
+use crate::internal::recovery::{has_member, shows_unrecorded_recovery};
 use crate::{members, same_group};
 
 /// The time that the recorded voters have to commit the challenge's fence. After it, a rival with a later history wins.
@@ -33,67 +33,80 @@ pub(super) struct Rival {
     since: Duration,
 }
 
-fn is_listed(group: &GroupRecord, node: u32) -> bool {
+fn is_recorded_member(group: &GroupRecord, node: u32) -> bool {
     members(group).any(|member| member == node)
 }
 
 /// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen.
-fn is_about(old: &GroupRecord, seen: &Sighting) -> bool {
-    seen.revision == old.revision && old.state() != State::Purged && same_group(old, seen)
+fn refers_to_record(old: &GroupRecord, sighting: &Sighting) -> bool {
+    sighting.revision == old.revision && old.state() != State::Purged && same_group(old, sighting)
 }
 
 /// Updates the record from a credible report: the nodes that the report proves to be in another history become outcasts.
-pub(super) fn record_recovery(group: &mut GroupRecord, seen: &Sighting, rival: Option<Rival>) {
+pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, rival: Option<Rival>) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
-    let mut others: BTreeSet<u32> = rivals.filter(|node| !is_listed(group, *node)).collect();
-    if is_unrecorded(group, seen) {
-        others.extend(members(group));
-        (group.epoch, group.r#move, group.destination) = (seen.epoch, None, Vec::new());
+    let mut new_outcasts: BTreeSet<u32> = rivals
+        .filter(|node| !is_recorded_member(group, *node))
+        .collect();
+    if shows_unrecorded_recovery(group, sighting) {
+        new_outcasts.extend(members(group));
+        (group.epoch, group.r#move, group.destination) = (sighting.epoch, None, Vec::new());
         group.founders.clear();
     }
-    others.retain(|node| !has_member(seen, *node) && !group.outcasts.contains(node));
-    group.outcasts.extend(others);
+    new_outcasts.retain(|node| !has_member(sighting, *node) && !group.outcasts.contains(node));
+    group.outcasts.extend(new_outcasts);
 }
 
 impl Directory {
     /// Whether a report comes from the history that the record should follow.
     ///
     /// The epoch alone does not decide, because outcasts may have learnt the survivors' term while they were being removed.
-    pub(super) fn is_credible(&self, old: &GroupRecord, seen: &Sighting) -> bool {
-        let known = seen
+    pub(super) fn is_credible(&self, old: &GroupRecord, sighting: &Sighting) -> bool {
+        let recorded_voters = sighting
             .nodes
             .iter()
-            .filter(|node| is_listed(old, **node))
+            .filter(|node| is_recorded_member(old, **node))
             .count();
-        let has_won = self
+        let has_challenge_timed_out = self
             .rivals
             .get(&old.group_id)
             .is_some_and(|rival| rival.since + CHALLENGE_TIMEOUT <= self.now.led);
-        let is_later = (seen.epoch, seen.configuration) >= (old.epoch, old.configuration);
-        is_about(old, seen)
-            && !old.outcasts.iter().any(|node| has_member(seen, *node))
+        let is_later = (sighting.epoch, sighting.configuration) >= (old.epoch, old.configuration);
+        refers_to_record(old, sighting)
+            && !old.outcasts.iter().any(|node| has_member(sighting, *node))
             // Either all reported voters are recorded members, or the history is later and one of these holds: it includes a
             // recorded member, it has had no recovery, or the challenge has timed out.
-            && (known == seen.nodes.len()
-                || (is_later && (known > 0 || seen.epoch == 0 || has_won)))
+            && (recorded_voters == sighting.nodes.len()
+                || (is_later && (recorded_voters > 0 || sighting.epoch == 0 || has_challenge_timed_out)))
     }
 
     /// Records the rival behind a report that is not credible. Returns the record with a new pending fence, if one is needed.
-    pub(super) fn challenge(&mut self, old: &GroupRecord, seen: &Sighting) -> Option<GroupRecord> {
-        let nodes = seen.nodes.iter().chain(&seen.other_members).copied();
+    pub(super) fn challenge(
+        &mut self,
+        old: &GroupRecord,
+        sighting: &Sighting,
+    ) -> Option<GroupRecord> {
+        let nodes = sighting
+            .nodes
+            .iter()
+            .chain(&sighting.other_members)
+            .copied();
         let nodes: BTreeSet<u32> = nodes
-            .filter(|node| !is_listed(old, *node) && !old.outcasts.contains(node))
+            .filter(|node| !is_recorded_member(old, *node) && !old.outcasts.contains(node))
             .collect();
-        if nodes.is_empty() || !is_about(old, seen) || !self.catalog.older_nodes().is_empty() {
+        if nodes.is_empty()
+            || !refers_to_record(old, sighting)
+            || !self.catalog.nodes_on_older_release().is_empty()
+        {
             return None;
         }
-        let first = Rival {
+        let new_rival = Rival {
             nodes: BTreeSet::new(),
             since: self.now.led,
         };
         self.rivals
             .entry(old.group_id)
-            .or_insert(first)
+            .or_insert(new_rival)
             .nodes
             .extend(nodes);
         old.pending.is_none().then(|| GroupRecord {

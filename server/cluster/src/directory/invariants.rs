@@ -29,32 +29,33 @@ impl Directory {
 
     fn check_record(&self, group: &GroupRecord) {
         let (catalog, cluster, id) = (&self.catalog, self.cluster(), group.group_id);
-        let rule = |holds: bool, fault: &str| assert!(holds, "{fault}: {group:?}");
-        rule(group.revision <= cluster.revision, "a future revision");
+        let require = |holds: bool, fault: &str| assert!(holds, "{fault}: {group:?}");
+        require(group.revision <= cluster.revision, "a future revision");
         let mut nodes = BTreeSet::new();
         let is_distinct = members(group).all(|node| nodes.insert(node));
-        rule(is_distinct, "a node with two roles");
+        require(is_distinct, "a node with two roles");
         if is_directory(id) {
             let is_current = catalog.directory() == Some(group);
-            return rule(is_live(group) == is_current, "not one directory");
+            return require(is_live(group) == is_current, "not one directory");
         }
-        rule(id < cluster.next_group_id, "an id that is still free");
+        require(id < cluster.next_group_id, "an id that is still free");
         let successor = catalog.group(group.successor);
-        rule(group.successor == 0 || successor.is_some(), "no successor");
+        require(group.successor == 0 || successor.is_some(), "no successor");
         let (directory, tenant) = tenant_of(group, cluster.directory_id);
         if is_live(group) {
             let holder = catalog.of_tenant_from(directory, tenant);
-            rule(holder == Some(group), "a tenant with two groups");
+            require(holder == Some(group), "a tenant with two groups");
             // Only a group that was bootstrapped by hand can have the same name as another group.
             let mut holders = catalog.named(&group.name).iter();
-            let is_alone = holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
-            rule(is_alone, "a name with two groups");
+            let is_name_unique =
+                holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
+            require(is_name_unique, "a name with two groups");
         } else if let Some(successor) = successor {
-            rule(successor.tenant_id == tenant, "half a replacement");
+            require(successor.tenant_id == tenant, "half a replacement");
         }
         if group.state() == State::Purged {
             let is_idle = group.r#move.is_none() && group.pending.is_none();
-            rule(is_idle, "work for a purged group");
+            require(is_idle, "work for a purged group");
         }
     }
 }

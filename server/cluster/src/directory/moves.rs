@@ -19,7 +19,7 @@ use crate::is_directory;
 /// A move that makes no progress for this long is undone. It is retried after the same time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of nodes from which the directory has five voters.
-const LARGE_CLUSTER: usize = 7;
+const MIN_NODES_FOR_FIVE_VOTERS: usize = 7;
 
 /// Each reason for a move, as a record stores it and as the planner names it.
 const REASONS: [(Reason, planner::Reason); 7] = [
@@ -45,7 +45,7 @@ pub(super) struct Progress {
 }
 
 /// Converts a planner's move to its form in a record.
-pub(super) fn recorded(step: planner::Move) -> Move {
+pub(super) fn to_recorded_move(step: planner::Move) -> Move {
     let reason = REASONS.iter().find(|(_, reason)| *reason == step.reason);
     Move {
         from: step.from.unwrap_or(0),
@@ -56,7 +56,7 @@ pub(super) fn recorded(step: planner::Move) -> Move {
 }
 
 /// Converts a recorded move to the planner's form.
-fn planned(step: Move) -> planner::Move {
+fn to_planner_move(step: Move) -> planner::Move {
     let reason = REASONS.iter().find(|(reason, _)| *reason == step.reason());
     planner::Move {
         from: Some(step.from).filter(|node| *node != 0),
@@ -68,15 +68,15 @@ fn planned(step: Move) -> planner::Move {
 impl Directory {
     /// Adapts the directory's number of voters to the cluster's size. The directory never shrinks below three voters, because
     /// that would leave it on one disk.
-    pub(super) fn size_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
+    pub(super) fn resize_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let Some(old) = self.catalog.directory() else {
             return;
         };
         let staying = self
-            .serving_nodes()
+            .unretired_nodes()
             .filter(|node| node.wish() != Wish::Leaving);
         let voters = match staying.count() {
-            LARGE_CLUSTER.. => 5,
+            MIN_NODES_FOR_FIVE_VOTERS.. => 5,
             3.. => 3,
             _ => old.voters.min(3),
         };
@@ -92,21 +92,21 @@ impl Directory {
     /// The operator's choice also ends when the group's number of voters differs from the number of chosen nodes. Otherwise: 1. a
     /// pinned import inherits three chosen nodes; 2. its record is updated to its five actual voters; 3. the planner takes the
     /// group over, and keeps it two voters short.
-    pub(super) fn end_requests(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        let is_lost = |group: &GroupRecord, node| {
+    pub(super) fn clear_invalid_destinations(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        let is_unusable = |group: &GroupRecord, node| {
             let has_failed = self.planner.has_failed(group.group_id, node);
             !self.planner.is_staying(node) || (has_failed && group.nodes.contains(&node))
         };
-        let has_ended = |group: &&GroupRecord| {
+        let has_invalid_destination = |group: &&GroupRecord| {
             let is_resized = group.destination.len() != group.voters as usize;
             (is_resized && !is_directory(group.group_id))
-                || group.destination.iter().any(|it| is_lost(group, *it))
+                || group.destination.iter().any(|it| is_unusable(group, *it))
         };
         let groups = self
             .requested
             .iter()
             .filter_map(|id| self.catalog.group(*id));
-        for old in groups.filter(has_ended) {
+        for old in groups.filter(has_invalid_destination) {
             let record = changed.entry(old.group_id).or_insert_with(|| old.clone());
             record.destination.clear();
         }
@@ -132,7 +132,7 @@ impl Directory {
         }
         for &(Step::Start(id, _) | Step::Undo(id)) in &steps {
             let step = self.catalog.group(id).and_then(|group| group.r#move);
-            self.avoid(id, step.unwrap_or_default().to);
+            self.avoid_node(id, step.unwrap_or_default().to);
         }
         if !self.awaits_reports() {
             steps.extend(self.planner.round());
@@ -145,7 +145,7 @@ impl Directory {
             let step = match step {
                 Step::Start(_, step) => Some(Move {
                     is_unfit: step.from.is_some_and(|it| self.planner.has_failed(id, it)),
-                    ..recorded(step)
+                    ..to_recorded_move(step)
                 }),
                 Step::Undo(_) => old.r#move.map(|step| Move {
                     is_undone: true,
@@ -200,16 +200,16 @@ impl Directory {
             _ if group.is_pinned => Some(Hold::Pinned),
             _ => self.stalled.contains_key(&id).then_some(Hold::Stalled),
         };
-        let described = planner::Group {
+        let planner_group = planner::Group {
             wanted: group.voters as usize,
             voters: group.nodes.clone(),
-            moving: group.r#move.map(planned),
+            moving: group.r#move.map(to_planner_move),
             destination: group.destination.clone(),
             bytes: self.bytes.get(&id).copied().unwrap_or(0),
             hold,
             is_essential: is_directory(id),
         };
-        self.planner.set_group(id, described);
+        self.planner.set_group(id, planner_group);
         // A command is waiting for an import to get its voters.
         self.planner.set_awaited(id, is_import(group));
     }

@@ -19,9 +19,9 @@ use crate::internal::seats::share_seat;
 use crate::{Change, address, position};
 
 /// The lengths of silence at which a node's health gets worse. The cluster's `dead_after_millis` takes precedence over them.
-const LATE: Duration = Duration::from_secs(3);
-const SILENT: Duration = Duration::from_secs(10);
-const ABSENT: Duration = Duration::from_secs(30);
+const LATE_AFTER: Duration = Duration::from_secs(3);
+const SILENT_AFTER: Duration = Duration::from_secs(10);
+const ABSENT_AFTER: Duration = Duration::from_secs(30);
 
 /// The leader's in-memory state for one node.
 #[derive(Debug, Default)]
@@ -58,12 +58,12 @@ pub(crate) fn with_cell(
         is_confirmed_down: false,
         ..node
     };
-    planner.set_node(node.node_id, described(&node, Health::Late, 0));
+    planner.set_node(node.node_id, to_planner_node(&node, Health::Late, 0));
     node
 }
 
 /// Converts a node's record to the planner's form.
-fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node {
+fn to_planner_node(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node {
     planner::Node {
         zone: node.zone.clone(),
         cell: node.cell,
@@ -83,7 +83,7 @@ fn described(node: &NodeRecord, health: Health, replicas: u32) -> planner::Node 
 
 impl Directory {
     /// Returns the nodes that are not retired.
-    pub(super) fn serving_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+    pub(super) fn unretired_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         (self.catalog.nodes()).filter(|node| node.wish() != Wish::Retired)
     }
 
@@ -96,7 +96,7 @@ impl Directory {
         let since = self
             .observed
             .get(&node)
-            .map_or(self.now.led, |seen| seen.since);
+            .map_or(self.now.led, |observed| observed.since);
         self.now.led.saturating_sub(since)
     }
 
@@ -105,24 +105,31 @@ impl Directory {
     }
 
     pub(super) fn has_failed(&self, node: u32) -> bool {
-        self.observed.get(&node).is_some_and(|seen| seen.has_failed)
+        self.observed
+            .get(&node)
+            .is_some_and(|observed| observed.has_failed)
     }
 
     pub(super) fn health(&self, node: u32) -> Health {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
-        let dead_timer_start = self.observed.get(&node).map(|seen| seen.dead_timer_start);
+        let dead_timer_start = self
+            .observed
+            .get(&node)
+            .map(|observed| observed.dead_timer_start);
         let is_confirmed = || {
             self.catalog
                 .node(node)
                 .is_some_and(|it| it.is_confirmed_down)
         };
-        let is_due =
+        let has_dead_timer_expired =
             || dead_timer_start.unwrap_or_default() + dead_after <= self.now.led || is_confirmed();
         match self.silence(node) {
-            long if long >= dead_after && is_due() => Health::Dead,
-            long if long >= ABSENT => Health::Absent,
-            long if long >= SILENT => Health::Silent,
-            short if short < LATE && self.report(node).is_some() && !self.has_failed(node) => {
+            long if long >= dead_after && has_dead_timer_expired() => Health::Dead,
+            long if long >= ABSENT_AFTER => Health::Absent,
+            long if long >= SILENT_AFTER => Health::Silent,
+            short
+                if short < LATE_AFTER && self.report(node).is_some() && !self.has_failed(node) =>
+            {
                 Health::Up
             }
             _ => Health::Late,
@@ -132,12 +139,12 @@ impl Directory {
     /// Whether the first report of some node may still arrive. A placement at this point would avoid a healthy node.
     pub fn awaits_reports(&self) -> bool {
         (self.unheard())
-            .any(|node| self.silence(node.node_id) < LATE && !self.has_failed(node.node_id))
+            .any(|node| self.silence(node.node_id) < LATE_AFTER && !self.has_failed(node.node_id))
     }
 
     /// Returns the nodes that are not up. They may not know yet of their adoption, or of a recovery of the directory.
     pub fn unheard(&self) -> impl Iterator<Item = &NodeRecord> {
-        (self.serving_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
+        (self.unretired_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
     }
 
     /// Records the node's part of a report. Returns whether the rest of the report should be used.
@@ -172,19 +179,19 @@ impl Directory {
         let observed = self.observed.entry(node.node_id).or_default();
         observed.copy = position(copy);
         observed.has_failed = report.has_failed;
-        let counts = !report.has_failed;
-        if counts {
+        let is_working = !report.has_failed;
+        if is_working {
             (observed.since, observed.report) = (self.now.led, Some(report));
         }
-        if counts != was_up {
+        if is_working != was_up {
             // A request that has waited for this report runs before the next tick.
             self.update_planner_nodes();
         }
-        counts
+        is_working
     }
 
     /// Returns the nodes that have replicas and are not up, by Raft address.
-    fn vacated_addresses(&self) -> BTreeMap<&str, u32> {
+    fn down_nodes_by_address(&self) -> BTreeMap<&str, u32> {
         let nodes = self.catalog.nodes().filter(|node| {
             self.catalog.replicas(node.node_id) > 0 && self.health(node.node_id) != Health::Up
         });
@@ -199,12 +206,12 @@ impl Directory {
                 ..Observed::default()
             });
         }
-        let vacated = self.vacated_addresses();
+        let down_by_address = self.down_nodes_by_address();
         // If a newer node runs at a silent node's address, the silent node has lost its disk and is not merely partitioned.
-        let succeeded: Vec<u32> = (self.serving_nodes())
+        let replaced_nodes: Vec<u32> = (self.unretired_nodes())
             .filter(|node| self.health(node.node_id) == Health::Up)
             .filter_map(|node| {
-                vacated
+                down_by_address
                     .get(node.raft_address.as_str())
                     .copied()
                     .filter(|id| *id < node.node_id)
@@ -212,15 +219,15 @@ impl Directory {
             .collect();
         let describe = |node: &NodeRecord| {
             let (id, report) = (node.node_id, self.report(node.node_id));
-            let predecessor = vacated.get(node.raft_address.as_str()).copied();
-            let described = planner::Node {
+            let predecessor = down_by_address.get(node.raft_address.as_str()).copied();
+            let planner_node = planner::Node {
                 capacity_bytes: report.map_or(0, |report| report.capacity_bytes),
                 used_bytes: report.map_or(0, |report| report.used_bytes),
                 predecessor: predecessor.filter(|other| *other != id),
-                is_confirmed_down: node.is_confirmed_down || succeeded.contains(&id),
-                ..described(node, self.health(id), self.catalog.replicas(id))
+                is_confirmed_down: node.is_confirmed_down || replaced_nodes.contains(&id),
+                ..to_planner_node(node, self.health(id), self.catalog.replicas(id))
             };
-            (id, described)
+            (id, planner_node)
         };
         let nodes: Vec<_> = self.catalog.nodes().map(describe).collect();
         for (id, node) in nodes {
@@ -229,8 +236,8 @@ impl Directory {
     }
 
     /// Returns new versions of the node records that reports or expired timers have made outdated.
-    pub(super) fn due_node_changes(&self) -> Vec<NodeRecord> {
-        let current = |old: &NodeRecord| {
+    pub(super) fn updated_node_records(&self) -> Vec<NodeRecord> {
+        let updated_record = |old: &NodeRecord| {
             let mut node = old.clone();
             let is_up = self.health(node.node_id) == Health::Up;
             node.is_failing |=
@@ -252,25 +259,25 @@ impl Directory {
             }
             // A seat is a machine's fixed number, under which each new disk gets a new node id.
             let is_superseded = self.health(old.node_id) == Health::Dead
-                && (self.serving_nodes())
+                && (self.unretired_nodes())
                     .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);
-            let is_empty = self.catalog.replicas(node.node_id) == 0;
+            let has_no_replicas = self.catalog.replicas(node.node_id) == 0;
             match node.wish() {
                 Wish::Maintenance => self.count_down_maintenance(&mut node),
-                Wish::Leaving if is_empty => node.set_wish(Wish::Retired),
-                Wish::Active if is_empty && is_superseded => node.set_wish(Wish::Retired),
+                Wish::Leaving if has_no_replicas => node.set_wish(Wish::Retired),
+                Wish::Active if has_no_replicas && is_superseded => node.set_wish(Wish::Retired),
                 // No other desired state ends by itself.
                 _ => {}
             }
             (node != *old).then_some(node)
         };
-        self.serving_nodes().filter_map(current).collect()
+        self.unretired_nodes().filter_map(updated_record).collect()
     }
 
     /// Returns the records of the silent nodes, flagged as confirmed down by the operator.
     pub(super) fn confirmed_failures(&self) -> Vec<NodeRecord> {
         let silent =
-            (self.serving_nodes()).filter(|node| self.health(node.node_id) >= Health::Silent);
+            (self.unretired_nodes()).filter(|node| self.health(node.node_id) >= Health::Silent);
         let confirmed = |node: &NodeRecord| NodeRecord {
             is_confirmed_down: true,
             ..node.clone()
@@ -319,7 +326,7 @@ impl Directory {
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let refuse = |why: &str| Err(Status::failed_precondition(format!("node {id} {why}")));
         let mut node = old.clone();
-        let is_last = || self.serving_nodes().all(|other| other.node_id == id);
+        let is_last = || self.unretired_nodes().all(|other| other.node_id == id);
         match (old.wish(), wish) {
             // The node has already left, so the request changes nothing.
             (Wish::Retired, Wish::Retired | Wish::Leaving) => {}

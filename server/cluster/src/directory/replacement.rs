@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::Directory;
 use super::fences::Fencing;
-use super::groups::{purged, take_id};
+use super::groups::{allocate_group_id, purged};
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list};
 
@@ -57,7 +57,7 @@ impl Directory {
     /// Performs one of the two steps of a replacement. A request with an importer creates the import's record. A request with a
     /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
-        let old = self.tenant(&request.group_id.to_string())?;
+        let old = self.find_tenant_group(&request.group_id.to_string())?;
         self.check_upgraded("replace")?;
         let fencing = Fencing::of(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
@@ -99,7 +99,7 @@ impl Directory {
 
     /// Fails if a node runs a release that does not support this operation.
     pub(super) fn check_upgraded(&self, operation: &str) -> Result<(), Status> {
-        let older = self.catalog.older_nodes();
+        let older = self.catalog.nodes_on_older_release();
         if older.is_empty() {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl Directory {
             ));
         }
         let mut cluster = self.cluster();
-        let id = take_id(&mut cluster)?;
+        let id = allocate_group_id(&mut cluster)?;
         let new = GroupRecord {
             group_id: id,
             tenant_id: id,
@@ -180,7 +180,7 @@ impl Directory {
             ..new.clone()
         };
         if fencing == Fencing::Forced {
-            let mut change = self.swap(old, &new);
+            let mut change = self.swap_groups(old, &new);
             change.response.warnings.extend(self.unfenced_warning(old));
             return Ok(change);
         }
@@ -195,13 +195,16 @@ impl Directory {
 
     /// Completes one replacement whose old group has logged its seal. The swap is a separate change, so that it is written in one
     /// transaction.
-    pub(super) fn due_replacement(&mut self) -> Option<Change> {
-        let is_due = |seen: &Sighting| {
-            let old = self.catalog.group(seen.group_id)?;
-            (seen.is_fenced && old.successor != 0 && is_live(old) && self.is_credible(old, seen))
-                .then_some(old)
+    pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
+        let has_logged_seal = |sighting: &Sighting| {
+            let old = self.catalog.group(sighting.group_id)?;
+            (sighting.is_fenced
+                && old.successor != 0
+                && is_live(old)
+                && self.is_credible(old, sighting))
+            .then_some(old)
         };
-        let old = &self.sightings.values().find_map(is_due)?.clone();
+        let old = &self.sightings.values().find_map(has_logged_seal)?.clone();
         self.sightings.remove(&old.group_id);
         Some(
             match self
@@ -209,7 +212,7 @@ impl Directory {
                 .group(old.successor)
                 .filter(|new| is_import_for(new, old))
             {
-                Some(new) => self.swap(old, new),
+                Some(new) => self.swap_groups(old, new),
                 // The import was deleted or renamed meanwhile, so the old group serves again.
                 None => Change::of_group(
                     old,
@@ -224,7 +227,7 @@ impl Directory {
 
     /// Deletes `old` and gives its tenant to `new`. The tenant's settings are copied only now, so credentials that were revoked
     /// during the import stay revoked.
-    fn swap(&self, old: &GroupRecord, new: &GroupRecord) -> Change {
+    fn swap_groups(&self, old: &GroupRecord, new: &GroupRecord) -> Change {
         assert!(
             is_live(old) && new.tenant_id == new.group_id,
             "a tenant has one group, and a group one tenant"

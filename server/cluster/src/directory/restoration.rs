@@ -18,10 +18,10 @@ use crate::{Change, is_live};
 /// The predecessor of an import that replaces no group.
 const NO_GROUP: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
-const PURPOSE: &str = "restoring";
+const RESTORE_LABEL: &str = "restoring";
 
 /// Returns the label value that identifies a restore: the tenant, or the name of a clone.
-fn purpose(wanted: &GroupRecord) -> String {
+fn restore_label_value(wanted: &GroupRecord) -> String {
     match wanted.tenant_id {
         0 => wanted.name.clone(),
         tenant => format!("{}/{tenant}", wanted.tenant_directory_id),
@@ -31,7 +31,7 @@ fn purpose(wanted: &GroupRecord) -> String {
 fn is_import_for(group: &GroupRecord, wanted: &GroupRecord) -> bool {
     group.predecessor == NO_GROUP
         && is_import(group)
-        && group.labels.get(PURPOSE) == Some(&purpose(wanted))
+        && group.labels.get(RESTORE_LABEL) == Some(&restore_label_value(wanted))
 }
 
 impl Directory {
@@ -61,13 +61,14 @@ impl Directory {
         if let Some(former) = former.filter(|former| former.state() == State::Deleted) {
             wanted.policy = former.policy;
             wanted.authorities.clone_from(&former.authorities);
-        } else if let Some(last) = former.and_then(|former| former.policy) {
+        } else if let Some(former_policy) = former.and_then(|former| former.policy) {
             let policy = wanted.policy.get_or_insert_default();
-            policy.credential_generation =
-                policy.credential_generation.max(last.credential_generation);
+            policy.credential_generation = policy
+                .credential_generation
+                .max(former_policy.credential_generation);
             policy.oldest_credential_generation = policy
                 .oldest_credential_generation
-                .max(last.oldest_credential_generation);
+                .max(former_policy.oldest_credential_generation);
             self.update_authorities(&mut wanted, None)?;
         }
         let warning = self
@@ -137,7 +138,7 @@ impl Directory {
         let import = GroupRecord {
             voters,
             policy: wanted.policy,
-            labels: [(PURPOSE.to_owned(), purpose(wanted))].into(),
+            labels: [(RESTORE_LABEL.to_owned(), restore_label_value(wanted))].into(),
             predecessor: NO_GROUP,
             ..GroupRecord::default()
         };

@@ -14,13 +14,13 @@ use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
 /// Whether the reported membership shows that a move has ended. A move that was undone too late counts as completed.
 fn has_ended(step: Move, group: &Sighting) -> bool {
-    let has_come = step.to == 0 || group.nodes.contains(&step.to);
-    let has_gone = !group.nodes.contains(&step.from);
-    group.other_members.is_empty() && (step.is_undone || (has_come && has_gone))
+    let has_target_joined = step.to == 0 || group.nodes.contains(&step.to);
+    let has_source_left = !group.nodes.contains(&step.from);
+    group.other_members.is_empty() && (step.is_undone || (has_target_joined && has_source_left))
 }
 
 /// Returns a new record for a group that was bootstrapped by hand, or `None` if its id is not in the range for such groups.
-fn adopted(group: &Sighting) -> Option<GroupRecord> {
+fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
     (1..FIRST_GROUP_ID)
         .contains(&group.group_id)
         .then(|| GroupRecord {
@@ -48,7 +48,7 @@ impl Directory {
         let id = group.group_id;
         let mut change = Change::default();
         match self.catalog.group(id) {
-            None => change.groups.extend(adopted(group)),
+            None => change.groups.extend(record_for_adoption(group)),
             Some(record) if same_group(record, group) => {}
             Some(_) => {
                 return Err(Status::already_exists(format!(
@@ -60,45 +60,45 @@ impl Directory {
     }
 
     /// Returns the group's new record if the report changes it.
-    pub(super) fn after_sighting(&mut self, seen: &Sighting) -> Option<GroupRecord> {
-        let Some(old) = self.catalog.group(seen.group_id) else {
-            return adopted(seen);
+    pub(super) fn record_after_sighting(&mut self, sighting: &Sighting) -> Option<GroupRecord> {
+        let Some(old) = self.catalog.group(sighting.group_id) else {
+            return record_for_adoption(sighting);
         };
         let old = &old.clone();
-        if !self.is_credible(old, seen) {
-            return self.challenge(old, seen);
+        if !self.is_credible(old, sighting) {
+            return self.challenge(old, sighting);
         }
         let mut new = old.clone();
-        record_recovery(&mut new, seen, self.rivals.remove(&seen.group_id));
+        record_recovery(&mut new, sighting, self.rivals.remove(&sighting.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
         }
         // Every member has started its replica, so the list of initial members (`founders`) is no longer needed.
-        if seen.has_met_all {
+        if sighting.has_met_all {
             new.founders.clear();
         }
-        new.r#move.take_if(|step| has_ended(*step, seen));
+        new.r#move.take_if(|step| has_ended(*step, sighting));
         // The temporary learner of a move is not recorded, because every node would have to fetch that change.
-        if new.r#move.is_none() || new.nodes != seen.nodes {
-            new.nodes.clone_from(&seen.nodes);
-            new.other_members.clone_from(&seen.other_members);
-            new.configuration = seen.configuration;
+        if new.r#move.is_none() || new.nodes != sighting.nodes {
+            new.nodes.clone_from(&sighting.nodes);
+            new.other_members.clone_from(&sighting.other_members);
+            new.configuration = sighting.configuration;
         }
         // The operator manages the members of a pinned group, so the record follows their actual number.
         if new.is_pinned {
             let voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
             self.set_voters(&mut new, voters);
         }
-        if let Some(progress) = self.moves.get_mut(&seen.group_id) {
-            if seen.percent > progress.percent {
+        if let Some(progress) = self.moves.get_mut(&sighting.group_id) {
+            if sighting.percent > progress.percent {
                 progress.since = self.now.led;
             }
-            progress.percent = seen.percent;
-            progress.waits_for.clone_from(&seen.waits_for);
+            progress.percent = sighting.percent;
+            progress.waits_for.clone_from(&sighting.waits_for);
         }
-        // The group has logged its rename or deletion (a fence). If a successor is replacing the group, `due_replacement` handles
-        // the fence instead.
-        if seen.is_fenced && (old.successor == 0 || !is_live(old)) {
+        // The group has logged its rename or deletion (a fence). If a successor is replacing the group,
+        // `finish_sealed_replacement` handles the fence instead.
+        if sighting.is_fenced && (old.successor == 0 || !is_live(old)) {
             new = without_pending_fence(new);
         }
         (new != *old).then_some(new)
@@ -108,7 +108,7 @@ impl Directory {
     ///
     /// An outcast (a member that a quorum recovery has left out) may join again once its replica is gone. A voter without a
     /// replica is removed, and the planner then adds a new voter.
-    pub(super) fn after_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
+    pub(super) fn apply_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.absences) {
             let old = changed.get(&id).or(self.catalog.group(id));
             let Some(old) = old.filter(|old| {
@@ -126,14 +126,14 @@ impl Directory {
                     ..Move::default()
                 };
                 // Any other move is undone, because it may never get a majority without this voter.
-                let other = old.r#move.map(|step| Move {
+                let current_move = old.r#move.map(|step| Move {
                     is_undone: step.is_undone || step.from != node,
                     ..step
                 });
-                new.r#move = other.or(Some(removal));
+                new.r#move = current_move.or(Some(removal));
                 // The report is kept until that move is gone. Otherwise: 1. the move is undone; 2. the planner starts it again
                 // before the node's next report; 3. this repeats for ever.
-                if other.is_some_and(|step| step.from != node) {
+                if current_move.is_some_and(|step| step.from != node) {
                     self.absences.insert((id, node), None);
                 }
             }

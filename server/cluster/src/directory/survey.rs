@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::node_state::Health as Shown;
+use multiraft_proto::cluster::node_state::Health as DisplayedHealth;
 use multiraft_proto::cluster::{
     Blocked, GroupRecord, Move, MoveState, PlanRequest, PlanResponse, SurveyResponse,
 };
@@ -13,14 +13,14 @@ use multiraft_server_planner::{self as planner, Health, Step, WhatIf};
 use tonic::Status;
 
 use super::Directory;
-use super::moves::recorded;
+use super::moves::to_recorded_move;
 use super::replacement::is_import;
 use crate::record::{is_directory, label};
 
 /// The maximum number of moves, and of blocked groups, that a survey lists.
-const MAX_SHOWN: usize = 1000;
+const MAX_LISTED: usize = 1000;
 
-fn count(length: usize) -> u32 {
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
@@ -31,16 +31,16 @@ impl Directory {
         for node in &mut survey.nodes {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
             node.set_health(match (self.health(id), self.report(id)) {
-                (Health::Late, None) => Shown::Unknown,
+                (Health::Late, None) => DisplayedHealth::Unknown,
                 // A node with a failed disk is shown as silent, so that a restore does not choose it for an import.
-                (Health::Late, _) if self.has_failed(id) => Shown::Silent,
-                (Health::Up | Health::Late, _) => Shown::Up,
-                (Health::Silent | Health::Absent, _) => Shown::Silent,
-                (Health::Dead, _) => Shown::Dead,
+                (Health::Late, _) if self.has_failed(id) => DisplayedHealth::Silent,
+                (Health::Up | Health::Late, _) => DisplayedHealth::Up,
+                (Health::Silent | Health::Absent, _) => DisplayedHealth::Silent,
+                (Health::Dead, _) => DisplayedHealth::Dead,
             });
             node.silence_millis = u64::try_from(self.silence(id).as_millis()).unwrap_or(u64::MAX);
             if let Some(report) = self.report(id) {
-                node.leaders = if node.health() == Shown::Up {
+                node.leaders = if node.health() == DisplayedHealth::Up {
                     report.leaders
                 } else {
                     0
@@ -48,8 +48,8 @@ impl Directory {
                 (node.capacity_bytes, node.used_bytes) = (report.capacity_bytes, report.used_bytes);
             }
         }
-        let mut blocked: Vec<_> = self.shown(&self.planner.blocked()).collect();
-        if blocked.len() > MAX_SHOWN {
+        let mut blocked: Vec<_> = self.describe_blocked(&self.planner.blocked()).collect();
+        if blocked.len() > MAX_LISTED {
             // Imports and the newest groups come first, because a command that waits for one looks for it in this list.
             blocked.sort_by_cached_key(|it| {
                 let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
@@ -58,10 +58,10 @@ impl Directory {
         }
         SurveyResponse {
             leader,
-            move_count: count(self.moves.len()),
-            moves: self.moves_under_way().take(MAX_SHOWN).collect(),
-            blocked_count: count(blocked.len()),
-            blocked: blocked.into_iter().take(MAX_SHOWN).collect(),
+            move_count: saturating_u32(self.moves.len()),
+            moves: self.moves_in_progress().take(MAX_LISTED).collect(),
+            blocked_count: saturating_u32(blocked.len()),
+            blocked: blocked.into_iter().take(MAX_LISTED).collect(),
             // These are the sets of nodes (cells) in which the planner has detected a mass failure.
             guarded_cells: self.planner.guarded_cells(),
             ..survey
@@ -79,7 +79,7 @@ impl Directory {
         }
         let plan = self.planner.plan(&WhatIf { without_nodes });
         let step = |step: &Step| match *step {
-            Step::Start(group, step) => Some(self.move_state(group, recorded(step))),
+            Step::Start(group, step) => Some(self.move_state(group, to_recorded_move(step))),
             Step::Undo(group) => {
                 let step = self.catalog.group(group)?.r#move?;
                 let is_undone = true;
@@ -87,14 +87,14 @@ impl Directory {
             }
         };
         Ok(PlanResponse {
-            moves: self.moves_under_way().collect(),
+            moves: self.moves_in_progress().collect(),
             steps: plan.steps.iter().filter_map(step).collect(),
-            blocked: self.shown(&plan.blocked).collect(),
+            blocked: self.describe_blocked(&plan.blocked).collect(),
         })
     }
 
     /// Returns a group's display name, or an empty string if it has none.
-    fn name(&self, group: u32) -> String {
+    fn display_name(&self, group: u32) -> String {
         let has_name =
             |group: &&GroupRecord| is_directory(group.group_id) || !group.name.is_empty();
         self.catalog
@@ -107,14 +107,14 @@ impl Directory {
     fn move_state(&self, group_id: u32, step: Move) -> MoveState {
         MoveState {
             group_id,
-            name: self.name(group_id),
+            name: self.display_name(group_id),
             r#move: Some(step),
             bytes: self.bytes.get(&group_id).copied().unwrap_or(0),
             ..MoveState::default()
         }
     }
 
-    fn moves_under_way(&self) -> impl Iterator<Item = MoveState> {
+    fn moves_in_progress(&self) -> impl Iterator<Item = MoveState> {
         self.moves.iter().filter_map(|(&id, progress)| {
             let waits_for = match progress.waits_for.as_str() {
                 "" => "the group's leader",
@@ -129,7 +129,7 @@ impl Directory {
     }
 
     /// Converts the planner's blocked groups for a response. A deleted group is omitted, unless it keeps a node from leaving.
-    fn shown(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
+    fn describe_blocked(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
         blocked.iter().filter_map(|blocked| {
             let obstacle = match (self.catalog.group(blocked.group)?.state(), blocked.reason) {
                 (State::Deleted, planner::Reason::Drain) => format!(
@@ -141,8 +141,8 @@ impl Directory {
             };
             Some(Blocked {
                 group_id: blocked.group,
-                name: self.name(blocked.group),
-                r#move: Some(recorded(planner::Move {
+                name: self.display_name(blocked.group),
+                r#move: Some(to_recorded_move(planner::Move {
                     from: blocked.from,
                     to: None,
                     reason: blocked.reason,

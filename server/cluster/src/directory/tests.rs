@@ -345,7 +345,7 @@ fn a_record_follows_only_its_own_group() {
         let mut record = directory.catalog.group(id).cloned().unwrap_or_default();
         record.group_id = id;
         let seen = sighting(&record, nodes.to_vec(), configuration);
-        let groups = Vec::from_iter(directory.after_sighting(&seen));
+        let groups = Vec::from_iter(directory.record_after_sighting(&seen));
         let change = Change {
             groups,
             ..Change::default()
@@ -377,7 +377,7 @@ fn a_recovery_on_a_former_member_wins_only_against_voters_that_do_not_answer() {
                 epoch: 1,
                 ..sighting(directory.catalog.find("t0").unwrap(), vec![4], 1)
             };
-            let groups = Vec::from_iter(directory.after_sighting(&seen));
+            let groups = Vec::from_iter(directory.record_after_sighting(&seen));
             write(
                 &mut directory,
                 Change {

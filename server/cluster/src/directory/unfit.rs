@@ -22,15 +22,15 @@ use crate::{Change, list};
 /// A voter counts as fit again after this long without a report. The time allows for one lost report.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_PERIOD.as_secs() + 2);
 /// How long a group avoids a node on which it has failed.
-const AVOIDANCE: Duration = Duration::from_secs(600);
+const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 
 /// An unbroken series of reports that one voter is unfit.
 #[derive(Debug, Default)]
 pub(super) struct Unfit {
     /// The time of the first report, or `None` if the entry only records a stalled move.
-    first: Option<Duration>,
+    first_report_at: Option<Duration>,
     /// The time of the latest report or stalled move.
-    last: Duration,
+    last_report_at: Duration,
     /// Whether the voter's own node has reported that the replica has no usable state.
     lacks_state: bool,
     /// Whether the series has lasted for `--dead-after`, or a move to this node has stalled.
@@ -43,35 +43,37 @@ impl Directory {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
         for Voter { group_id, node_id } in voters {
             let unfit = self.unfit.entry((group_id, node_id)).or_default();
-            unfit.last = self.now.led;
+            unfit.last_report_at = self.now.led;
             unfit.lacks_state |= reporter == node_id;
-            unfit.has_failed |= *unfit.first.get_or_insert(unfit.last) + dead_after <= unfit.last;
+            unfit.has_failed |= *unfit.first_report_at.get_or_insert(unfit.last_report_at)
+                + dead_after
+                <= unfit.last_report_at;
         }
     }
 
     /// Makes a group avoid the target node of its stalled move.
-    pub(super) fn avoid(&mut self, group: u32, node: u32) {
+    pub(super) fn avoid_node(&mut self, group: u32, node: u32) {
         let unfit = self.unfit.entry((group, node)).or_default();
-        (unfit.last, unfit.has_failed) = (self.now.led, true);
+        (unfit.last_report_at, unfit.has_failed) = (self.now.led, true);
     }
 
     /// Expires old reports, and passes the failed voters to the planner. A node that is not up is handled by its health instead.
     pub(super) fn update_planner_unfit(&mut self) {
-        let mut all = std::mem::take(&mut self.unfit);
-        all.retain(|&(group, node), unfit| {
+        let mut entries = std::mem::take(&mut self.unfit);
+        entries.retain(|&(group, node), unfit| {
             let record = self.catalog.group(group);
-            let age = self.now.led.saturating_sub(unfit.last);
+            let age = self.now.led.saturating_sub(unfit.last_report_at);
             if record.is_some_and(|record| record.nodes.contains(&node)) {
                 age < REPORT_LIFETIME && self.health(node) == Health::Up
             } else {
                 // The node is not a voter. The entry stays for as long as the group should avoid that node.
                 let step = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
-                age < AVOIDANCE && unfit.has_failed && step.is_none_or(|it| it.to != node)
+                age < AVOIDANCE_TIME && unfit.has_failed && step.is_none_or(|it| it.to != node)
             }
         });
-        let failed = all.iter().filter(|(_, unfit)| unfit.has_failed);
+        let failed = entries.iter().filter(|(_, unfit)| unfit.has_failed);
         self.planner.set_failed(failed.map(|it| *it.0).collect());
-        self.unfit = all;
+        self.unfit = entries;
     }
 
     /// Refuses a quorum recovery that leaves out a member of a working majority. Otherwise: 1. one member loses its links to the
@@ -80,19 +82,19 @@ impl Directory {
     #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;
-        let mut heard = record.nodes.clone();
-        heard.retain(|&node| {
+        let mut working_voters = record.nodes.clone();
+        working_voters.retain(|&node| {
             let unfit = self.unfit.get(&(record.group_id, node));
             self.health(node) == Health::Up && unfit.is_none_or(|it| !it.lacks_state)
         });
-        let is_majority = 2 * heard.len() > record.nodes.len();
-        heard.retain(|node| !survivors.nodes.contains(node));
-        if !is_majority || heard.is_empty() {
+        let is_majority = 2 * working_voters.len() > record.nodes.len();
+        working_voters.retain(|node| !survivors.nodes.contains(node));
+        if !is_majority || working_voters.is_empty() {
             return Ok(Change::default());
         }
-        let (name, heard) = (label(record), list(&heard));
+        let (name, ids) = (label(record), list(&working_voters));
         Err(refused(format!(
-            "the directory hears a majority of group {name}, so the nodes {heard} are not lost: repair the network, or stop them"
+            "the directory hears a majority of group {name}, so the nodes {ids} are not lost: repair the network, or stop them"
         )))
     }
 }

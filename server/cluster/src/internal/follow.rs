@@ -14,11 +14,11 @@ use multiraft_proto::cluster::{ClusterRecord, ReportRequest, ReportResponse, Sig
 use crate::{Catalog, position};
 
 /// How long a copy counts as current after the node has sent a successful report. A leader responds within a second.
-pub const CURRENT: Duration = Duration::from_millis(2500);
+pub const CONTACT_LIFETIME: Duration = Duration::from_millis(2500);
 /// How often a node reports unfit voters, which have no usable state, make no progress, or are unreachable.
 pub const UNFIT_PERIOD: Duration = Duration::from_secs(5);
 /// The number of randomly chosen nodes that a search for the leader asks, in addition to the directory's voters.
-const FURTHER_PEERS: usize = 2;
+const EXTRA_SEARCH_TARGETS: usize = 2;
 
 /// The node's last successful report to the directory's leader.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +30,7 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Returns the contact with `peer`, from its response to a report that was sent at `sent`. The catalog must already include
+    /// Returns the contact with `peer`, from its response to a report that was sent at `sent_at`. The catalog must already include
     /// the response's records.
     ///
     /// Returns `None` if the peer is not the leader, or leads another generation or history of the directory.
@@ -38,44 +38,44 @@ impl Contact {
         peer: NodeId,
         response: &ReportResponse,
         catalog: &Catalog,
-        sent: Duration,
+        sent_at: Duration,
     ) -> Option<Self> {
         let own = catalog.cluster()?;
-        let is_same = response.copy.is_none_or(|copy| {
+        let has_same_history = response.copy.is_none_or(|copy| {
             copy.generation == own.generation
                 && position(&copy) <= position(own)
                 && !catalog.contradicts_copy(&copy)
         });
-        (response.term != 0 && is_same).then_some(Self {
+        (response.term != 0 && has_same_history).then_some(Self {
             leader: peer,
             term: response.term,
-            at: sent,
+            at: sent_at,
         })
     }
 
     /// Whether the report is so recent that the node's copy counts as up to date.
     pub fn is_current(&self, now: Duration) -> bool {
-        now < self.at + CURRENT
+        now < self.at + CONTACT_LIFETIME
     }
 }
 
-/// Returns the nodes that a search for the leader asks first. `draw` is a random number.
-pub fn search_targets(catalog: &Catalog, node: NodeId, draw: usize) -> BTreeSet<NodeId> {
+/// Returns the nodes that a search for the leader asks first. `random` selects the extra nodes.
+pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSet<NodeId> {
     let others = catalog
         .nodes()
         .filter(|other| other.wish() != Wish::Retired && other.node_id != node.get());
     let others: Vec<u32> = others.map(|other| other.node_id).collect();
-    let further = others
+    let extra_targets = others
         .iter()
         .cycle()
-        .skip(draw % others.len().max(1))
-        .take(FURTHER_PEERS);
+        .skip(random % others.len().max(1))
+        .take(EXTRA_SEARCH_TARGETS);
     let members = catalog
         .directory()
         .into_iter()
         .flat_map(|group| &group.nodes);
     members
-        .chain(further)
+        .chain(extra_targets)
         .copied()
         .filter_map(NodeId::new)
         .chain([node])

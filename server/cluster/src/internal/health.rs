@@ -50,7 +50,7 @@ use self::progress::Progress;
 pub use self::progress::Scope;
 use self::readiness::Readiness;
 pub use self::readiness::Unready;
-use self::timing::Onsets;
+use self::timing::FirstSeenTimes;
 pub use self::verdicts::{Obstacle, Streams, Verdicts};
 
 /// The longest interval between two steps.
@@ -111,7 +111,7 @@ pub struct Step {
 struct StepContext<'a> {
     now: Duration,
     settings: Settings,
-    seen: &'a Observations<'a>,
+    observed: &'a Observations<'a>,
 }
 
 /// The state that the health rules keep between steps.
@@ -132,9 +132,9 @@ pub struct Health {
     /// The states that were last written to the process's log.
     journal: Journal,
     /// The time since which each replica has had no leader.
-    leaderless: Onsets<GroupId>,
+    leaderless: FirstSeenTimes<GroupId>,
     /// The time since which each replica with a leader has been replaying its log.
-    replaying: Onsets<GroupId>,
+    replaying: FirstSeenTimes<GroupId>,
     isolated_since: Option<Duration>,
     /// The time until which open client streams are moved to other members ([`Verdicts::is_evicting`]).
     evicts_until: Duration,
@@ -152,8 +152,8 @@ impl Health {
             leadership: Leadership::default(),
             readiness: Readiness::default(),
             journal: Journal::default(),
-            leaderless: Onsets::default(),
-            replaying: Onsets::default(),
+            leaderless: FirstSeenTimes::default(),
+            replaying: FirstSeenTimes::default(),
             isolated_since: None,
             evicts_until: Duration::ZERO,
         }
@@ -161,11 +161,11 @@ impl Health {
 
     /// Evaluates the node's health. `now` must never go back. The result depends only on the sequence of observations.
     pub fn step(&mut self, now: Duration, mut observations: Observations) -> Step {
-        let visited = self.take_inputs(now, std::mem::take(&mut observations.inputs));
-        let at = StepContext {
+        let all_led_progress = self.take_inputs(now, std::mem::take(&mut observations.inputs));
+        let context = StepContext {
             now,
             settings: self.settings,
-            seen: &observations,
+            observed: &observations,
         };
         let mut actions = Vec::new();
         let mut verdicts = Verdicts {
@@ -174,25 +174,25 @@ impl Health {
             ..Verdicts::new(self.settings.node)
         };
         self.leaderless
-            .update(now, at.seen.unsettled.leaderless.iter().copied());
+            .update(now, context.observed.unsettled.leaderless.iter().copied());
         self.replaying
-            .update(now, at.seen.unsettled.led_replays.iter().copied());
+            .update(now, context.observed.unsettled.led_replays.iter().copied());
 
-        self.evaluate_peers(at, &mut verdicts, &mut actions);
-        self.evaluate_replicas(at, &mut verdicts);
-        verdicts.behind = self.followers.step(at, &mut actions);
+        self.evaluate_peers(context, &mut verdicts, &mut actions);
+        self.evaluate_replicas(context, &mut verdicts);
+        verdicts.behind = self.followers.step(context, &mut actions);
         self.full_disks.step(
-            at,
-            visited.as_deref(),
+            context,
+            all_led_progress.as_deref(),
             &self.progress,
             &mut verdicts,
             &mut actions,
         );
         self.progress
-            .step(at, &self.peers, &mut verdicts, &mut actions);
-        self.shift_leadership(at, &verdicts, &mut actions);
-        verdicts.unready = self.readiness.step(at, &verdicts, &mut actions);
-        let changes = self.journal.step(at, &self.last, &verdicts);
+            .step(context, &self.peers, &mut verdicts, &mut actions);
+        self.shift_leadership(context, &verdicts, &mut actions);
+        verdicts.unready = self.readiness.step(context, &verdicts, &mut actions);
+        let changes = self.journal.step(context, &self.last, &verdicts);
         actions.extend(changes.into_iter().map(Action::Log));
 
         self.last = Arc::new(verdicts);
@@ -204,62 +204,63 @@ impl Health {
 
     /// Passes each input to its rule. Returns the progress of all led groups, if an input contains it.
     fn take_inputs(&mut self, now: Duration, inputs: Vec<Input>) -> Option<Vec<LedGroup>> {
-        let mut visited = None;
+        let mut all_led_progress = None;
         for input in inputs {
             match input {
                 Input::Responded(peer, health) => self.peers.on_response(now, peer, health),
-                Input::NoResponse(peer) => self.peers.on_silence(peer),
+                Input::NoResponse(peer) => self.peers.on_no_response(peer),
                 Input::Notice(peer, notice) => self.full_disks.on_notice(now, peer, &notice),
                 Input::Notified(peer) => self.full_disks.on_notified(peer),
                 Input::TestPassed(group) => self.followers.on_passed(now, group),
                 Input::TestFailed(group) => self.followers.on_failed(now, group),
                 Input::Visited(scope, groups) => {
                     self.progress.on_visit(now, &groups);
-                    visited = (scope == Scope::All).then_some(groups);
+                    all_led_progress = (scope == Scope::All).then_some(groups);
                 }
             }
         }
-        visited
+        all_led_progress
     }
 
     /// Decides which peers are healthy, and whether this node is isolated. A node in trouble checks all its peers, to distinguish
     /// its own fault from one that all nodes share.
     fn evaluate_peers(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         verdicts: &mut Verdicts,
         actions: &mut Vec<Action>,
     ) {
         let StepContext {
             now,
             settings,
-            seen,
-        } = at;
+            observed,
+        } = context;
         let leaderless = || self.leaderless.older_than(now, settings.election_time);
         // A group that is still being created does not count.
-        let has_served = |(group, _)| seen.lookups.replica(group).standing == Standing::Current;
-        let lacks_any_leader = !seen.unsettled.knows_leader
+        let has_been_in_service =
+            |(group, _)| observed.lookups.replica(group).standing == Standing::Current;
+        let lacks_any_leader = !observed.unsettled.knows_leader
             // A node that is enrolled in a cluster's directory also counts the directory's leader. `Confirmed` means that this
             // leader has just responded.
-            && match seen.enrolment {
-                Enrolment::None => leaderless().any(has_served),
+            && match observed.enrolment {
+                Enrolment::None => leaderless().any(has_been_in_service),
                 Enrolment::Unconfirmed => true,
                 Enrolment::Confirmed => false,
             };
         let is_in_trouble = lacks_any_leader
-            || seen.disk.is_sick()
+            || observed.disk.is_sick()
             || leaderless().next().is_some()
-            || !seen.failing_calls.is_empty();
+            || !observed.failing_calls.is_empty();
         if is_in_trouble {
-            self.peers.ask_all(at, actions);
+            self.peers.check_all(context, actions);
         } else {
             self.peers
-                .ask_suspects(at, self.progress.suspects(), actions);
+                .check_suspects(context, self.progress.suspects(), actions);
         }
 
         verdicts.healthy_peers = self.peers.healthy();
         verdicts.lossy_peers = self.peers.lossy();
-        verdicts.reached = &seen.connected - &verdicts.lossy_peers;
+        verdicts.reached = &observed.connected - &verdicts.lossy_peers;
         verdicts.reached.insert(settings.node);
         // Heartbeats pass a path that drops large packets, so a known leader does not prove that such a path works.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
@@ -272,21 +273,21 @@ impl Health {
 
     /// Finds the replicas that lack a leader or a quorum, or replay for a long time. Starts to move client streams away if the
     /// node's state has become worse.
-    fn evaluate_replicas(&mut self, at: StepContext, verdicts: &mut Verdicts) {
+    fn evaluate_replicas(&mut self, context: StepContext, verdicts: &mut Verdicts) {
         let StepContext {
             now,
             settings,
-            seen,
-        } = at;
+            observed,
+        } = context;
         for (group, since) in self.leaderless.older_than(now, settings.election_time) {
-            let Some(members) = seen.lookups.members(group) else {
+            let Some(members) = observed.lookups.members(group) else {
                 continue;
             };
             let is_minority = !is_quorum(&members, |node| verdicts.reached.contains(&node));
-            let is_led = self
-                .peers
-                .know_leader(group, &members, since + settings.election_time);
-            if is_led || (is_minority && !settings.is_etcd_member) {
+            let peers_know_leader =
+                self.peers
+                    .any_knows_leader(group, &members, since + settings.election_time);
+            if peers_know_leader || (is_minority && !settings.is_etcd_member) {
                 verdicts.cut_off.insert(group);
             }
             if now > since + settings.settling_time() {
@@ -297,10 +298,10 @@ impl Health {
         let long_replays = self.replaying.older_than(now, settings.settling_time());
         verdicts.long_replays = long_replays.map(|(group, _)| group).collect();
 
-        let is_worse = !verdicts.cut_off.is_subset(&self.last.cut_off)
+        let has_worsened = !verdicts.cut_off.is_subset(&self.last.cut_off)
             || !verdicts.lossy_peers.is_subset(&self.last.lossy_peers)
             || (self.last.condition().takes_entries() && !verdicts.condition().takes_entries());
-        if is_worse {
+        if has_worsened {
             self.evicts_until = now + settings.settling_time();
         }
         verdicts.is_evicting = now < self.evicts_until;
@@ -309,11 +310,11 @@ impl Health {
     /// Moves leaderships away while this node is unhealthy, and asks for them again afterwards.
     fn shift_leadership(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         verdicts: &Verdicts,
         actions: &mut Vec<Action>,
     ) {
-        let (lookups, targets) = (at.seen.lookups, &verdicts.healthy_peers);
+        let (lookups, targets) = (context.observed.lookups, &verdicts.healthy_peers);
         let has_target =
             |members: Configuration| targets.iter().any(|&target| members.may_lead(target));
         let can_move = || {
@@ -322,15 +323,18 @@ impl Health {
                 .any(has_target)
         };
         if verdicts.declined.is_empty() && !self.last.declined.is_empty() {
-            self.leadership.on_declining_ended(at.now);
+            self.leadership.on_declining_ended(context.now);
         }
-        let shifts =
-            self.leadership
-                .step(at.now, verdicts.condition_as_member(), targets, can_move);
+        let shifts = self.leadership.step(
+            context.now,
+            verdicts.condition_as_member(),
+            targets,
+            can_move,
+        );
         actions.extend(shifts.into_iter().map(Action::Shift));
     }
 }
 
-fn is_quorum(members: &Configuration, counts: impl Fn(NodeId) -> bool) -> bool {
-    joint_vote(members.halves(), |node| Some(counts(node))) == VoteResult::Won
+fn is_quorum(members: &Configuration, is_counted: impl Fn(NodeId) -> bool) -> bool {
+    joint_vote(members.halves(), |node| Some(is_counted(node))) == VoteResult::Won
 }

@@ -22,9 +22,9 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, ReportRequest};
 use tonic::Status;
 
-use super::leading::{check_log, decide, no_leader, nodes_to_compare, two_histories};
+use super::leading::{change_for_order, check_log, no_leader, nodes_to_compare, two_histories};
 use crate::change::{BATCH_RECORDS, split};
-use crate::record::KEPT_MILLIS;
+use crate::record::RETENTION_MILLIS;
 use crate::{Directory, Now, tenures};
 
 /// The longest time between two rounds.
@@ -88,7 +88,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             batch_records: BATCH_RECORDS,
-            kept_millis: KEPT_MILLIS,
+            kept_millis: RETENTION_MILLIS,
         }
     }
 }
@@ -102,9 +102,9 @@ pub struct Leader {
     limits: Limits,
     directory: Directory,
     /// The records with which the term starts. They are held here until the log has them all.
-    initial: Option<Records>,
+    initial_records: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
-    unwritten: VecDeque<Records>,
+    unwritten_batches: VecDeque<Records>,
     /// The response that is returned once the current change is written.
     response: Changed,
     /// Whether a write has failed, which ends the term.
@@ -127,8 +127,8 @@ impl Leader {
             tenure,
             limits,
             directory: Directory::new(Records::default(), Now::default()),
-            initial: None,
-            unwritten: VecDeque::new(),
+            initial_records: None,
+            unwritten_batches: VecDeque::new(),
             response: Changed::default(),
             has_failed: false,
             led: Duration::ZERO,
@@ -142,24 +142,25 @@ impl Leader {
         let mut change = match input {
             Input::Loaded { log, copy } => return self.on_loaded(view, log, copy),
             Input::Written(outcome) => return self.on_written(view, outcome),
-            Input::Round(began) => {
-                let elapsed = began.saturating_sub(std::mem::replace(&mut self.last_round, began));
+            Input::Round(started_at) => {
+                let elapsed =
+                    started_at.saturating_sub(std::mem::replace(&mut self.last_round, started_at));
                 self.led += elapsed.min(MAX_ROUND_TIME);
                 let (led, millis) = (self.led, view.millis);
                 self.begin_change(view)?.tick(Now { led, millis })
             }
-            Input::Order(order) => decide(self.begin_change(view)?, &order)?,
+            Input::Order(order) => change_for_order(self.begin_change(view)?, &order)?,
             Input::Enrol(nodes) => self.begin_change(view)?.enrol(nodes)?,
         };
         let mut batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
-        tenures::mark(&mut batches, self.directory.catalog(), self.tenure.get());
-        (self.unwritten, self.response) = (batches.into(), change.response);
+        tenures::tag_batches(&mut batches, self.directory.catalog(), self.tenure.get());
+        (self.unwritten_batches, self.response) = (batches.into(), change.response);
         self.advance(view, None)
     }
 
     fn begin_change(&mut self, view: &View) -> Result<&mut Directory, Status> {
         self.check(view)?;
-        assert!(self.unwritten.is_empty(), "two changes overlap");
+        assert!(self.unwritten_batches.is_empty(), "two changes overlap");
         Ok(&mut self.directory)
     }
 
@@ -167,23 +168,29 @@ impl Leader {
     /// cluster's record last. A log that has that record is therefore complete.
     fn on_loaded(&mut self, view: &View, mut log: Records, copy: Records) -> Step {
         if log.cluster.is_none() {
-            self.unwritten = split(
+            self.unwritten_batches = split(
                 copy.nodes.clone(),
                 copy.groups.clone(),
                 self.limits.batch_records,
             )
             .into();
-            self.unwritten.back_mut().ok_or_else(no_leader)?.cluster = copy.cluster;
+            self.unwritten_batches
+                .back_mut()
+                .ok_or_else(no_leader)?
+                .cluster = copy.cluster;
             log = copy;
         }
-        self.initial = Some(log);
+        self.initial_records = Some(log);
         self.advance(view, None)
     }
 
     fn on_written(&mut self, view: &View, outcome: Result<(), Status>) -> Step {
         outcome.inspect_err(|_| self.has_failed = true)?;
-        let batch = self.unwritten.pop_front().expect("a write was under way");
-        if self.initial.is_some() {
+        let batch = self
+            .unwritten_batches
+            .pop_front()
+            .expect("a write was under way");
+        if self.initial_records.is_some() {
             return self.advance(view, None);
         }
         self.directory.apply(batch.clone());
@@ -193,14 +200,17 @@ impl Leader {
     /// Requests the write of the next batch, or completes the change if none is left. `written` is the batch that was just
     /// committed.
     fn advance(&mut self, view: &View, mut written: Option<Records>) -> Step {
-        if let Some(batch) = self.unwritten.front() {
+        if let Some(batch) = self.unwritten_batches.front() {
             return Ok((written, Next::Write(batch.clone())));
         }
-        if let Some(log) = self.initial.take() {
+        if let Some(log) = self.initial_records.take() {
             check_log(self.mandate.0, &log.cluster.unwrap_or_default(), &view.copy)?;
             let (led, millis) = (self.led, view.millis);
-            self.directory =
-                Directory::keeping(self.limits.kept_millis, log.clone(), Now { led, millis });
+            self.directory = Directory::with_retention(
+                self.limits.kept_millis,
+                log.clone(),
+                Now { led, millis },
+            );
             self.check_history(view)?;
             (self.last_round, written) = (view.now, Some(log));
         }

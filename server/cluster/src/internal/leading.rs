@@ -55,7 +55,7 @@ pub(super) fn check_log(
 pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
     let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
-    let is_vacant = |node: &&NodeRecord| {
+    let has_unused_address = |node: &&NodeRecord| {
         catalog
             .nodes()
             .all(|other| is_retired(&other) || other.raft_address != node.raft_address)
@@ -64,7 +64,7 @@ pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
         .nodes()
         .filter(|_| directory.cluster().generation > 0)
         .filter(is_retired)
-        .filter(is_vacant);
+        .filter(has_unused_address);
     let nodes = directory
         .unheard()
         .chain(retired)
@@ -82,7 +82,7 @@ pub fn needs_reports(order: &Order) -> bool {
 }
 
 /// Returns the change for an order. An adoption needs the nodes' descriptions, so [`Directory::enrol`] handles it separately.
-pub(super) fn decide(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
+pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
     match order {
         Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
             Ok(Change::default())
@@ -119,11 +119,11 @@ pub fn completion<'a>(
     group: GroupId,
 ) -> Result<Completion<'a>, Status> {
     let record = catalog.find(&group.to_string())?;
-    let logged = |record: &'a GroupRecord| match record.pending {
+    let by_pending_fence = |record: &'a GroupRecord| match record.pending {
         Some(_) => Completion::Unlogged(record),
         None => Completion::Done(record),
     };
-    let holds = record
+    let is_reserved = record
         .pending
         .as_ref()
         .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
@@ -136,14 +136,14 @@ pub fn completion<'a>(
             )));
         }
         Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
-            logged(catalog.find(&request.successor.to_string())?)
+            by_pending_fence(catalog.find(&request.successor.to_string())?)
         }
-        _ if holds => Completion::Pending(Status::failed_precondition(format!(
+        _ if is_reserved => Completion::Pending(Status::failed_precondition(format!(
             "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
              completes when most of the nodes {} take writes, or when the command is repeated with --force",
             label(record),
             list(&record.nodes)
         ))),
-        _ => logged(record),
+        _ => by_pending_fence(record),
     })
 }

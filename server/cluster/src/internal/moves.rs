@@ -24,9 +24,9 @@ use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Move, Sighting};
 
-use super::follow::{CURRENT, GroupUpdate};
-use super::recovery::is_unrecorded;
-use super::steward::{Action, Steward, report};
+use super::follow::{CONTACT_LIFETIME, GroupUpdate};
+use super::recovery::shows_unrecorded_recovery;
+use super::steward::{Action, Steward, report_if_needed};
 
 /// The maximum number of entries that a learner may lack when it is promoted.
 const MAX_LAG: u64 = 200;
@@ -50,7 +50,7 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
 
 impl Steward<'_> {
     /// Returns a member of a managed group whose node has changed its address, together with the new address.
-    pub(super) fn moved_member(
+    pub(super) fn member_with_new_address(
         &self,
         record: &GroupRecord,
         membership: &Membership,
@@ -62,21 +62,21 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.raft_address != member.address.to_string())
         });
-        let is_free = |address: &PeerAddress| {
+        let is_unused = |address: &PeerAddress| {
             membership
                 .members
                 .values()
                 .all(|member| member.address != *address)
         };
-        moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_free)?)))
+        moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_unused)?)))
     }
 
     /// Returns the next action for a group that the planner manages. `waited` is the time for which an action has been due.
-    pub(super) fn advance(
+    pub(super) fn advance_move(
         &self,
         record: &GroupRecord,
         status: &GroupStatus,
-        mut seen: Sighting,
+        mut sighting: Sighting,
         waited: Duration,
     ) -> Action {
         // A move to an outcast is skipped. An outcast is about to delete its replica, even one that has only just joined.
@@ -85,8 +85,8 @@ impl Steward<'_> {
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
         // Learners are removed before a quorum recovery is reported. A learner may have joined both sides of the recovery, and
         // have the other side's state.
-        let step = step.filter(|_| !is_unrecorded(record, &seen));
-        let mut extra_members = seen
+        let step = step.filter(|_| !shows_unrecorded_recovery(record, &sighting));
+        let mut extra_members = sighting
             .other_members
             .iter()
             .filter(|node| step.is_none_or(|step| step.to != **node));
@@ -96,33 +96,39 @@ impl Steward<'_> {
         };
         if let Some(extra) = extra_members.next().copied() {
             // The learner's node may act on a newer record that has not arrived here yet.
-            if waited < CURRENT && record.r#move.is_none_or(|step| step.to != extra) {
+            if waited < CONTACT_LIFETIME && record.r#move.is_none_or(|step| step.to != extra) {
                 return Action::Wait;
             }
             change
                 .changes
                 .extend(NodeId::new(extra).map(Change::Remove));
-        } else if let Some((node, address)) = self.moved_member(record, &status.membership) {
+        } else if let Some((node, address)) =
+            self.member_with_new_address(record, &status.membership)
+        {
             change.changes.push(Change::Update(node));
             change.addresses.insert(node, address);
-        } else if let Some(step) = step.filter(|_| seen.nodes == record.nodes) {
-            match self.next(step, status) {
+        } else if let Some(step) = step.filter(|_| sighting.nodes == record.nodes) {
+            match self.next_step(step, status) {
                 Next::Change(changes) => change.changes = changes,
                 Next::TransferLeadership(target) => return Action::TransferLeadership(target),
-                Next::Wait(percent, what) => {
-                    (seen.percent, seen.waits_for) = (u32::try_from(percent).unwrap_or(0), what);
+                Next::Wait(percent, waits_for) => {
+                    (sighting.percent, sighting.waits_for) =
+                        (u32::try_from(percent).unwrap_or(0), waits_for);
                 }
             }
         }
         if change.changes.is_empty() {
-            return report(record, seen);
+            return report_if_needed(record, sighting);
         }
-        "a majority of the old and of the new voters".clone_into(&mut seen.waits_for);
-        Action::Change(change.into(), step.map(|_| GroupUpdate::Seen(seen.into())))
+        "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
+        Action::Change(
+            change.into(),
+            step.map(|_| GroupUpdate::Seen(sighting.into())),
+        )
     }
 
     /// Returns the next step of a move: waiting for the new node, transferring the leadership, or changing the membership.
-    fn next(&self, step: Move, status: &GroupStatus) -> Next {
+    fn next_step(&self, step: Move, status: &GroupStatus) -> Next {
         let membership = &status.membership;
         let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
         let to = NodeId::new(step.to);
@@ -137,7 +143,7 @@ impl Steward<'_> {
                 None => Next::Wait(0, format!("node {to} to join")),
             };
         }
-        if let Some(wait) = to.and_then(|to| self.catching_up(status, to)) {
+        if let Some(wait) = to.and_then(|to| self.wait_for_learner(status, to)) {
             return wait;
         }
         let me = self.node;
@@ -154,14 +160,14 @@ impl Steward<'_> {
         };
         // A healing move replaces a voter whose node is silent, or whose replica is unfit. In the first case, it waits while that
         // node still responds to this leader.
-        let is_for_silence = step.reason() == Reason::Heal && !step.is_unfit;
-        if let Some(from) =
-            from.filter(|from| is_for_silence && responds(*from) && !is_retired_or_failing(*from))
+        let replaces_silent_node = step.reason() == Reason::Heal && !step.is_unfit;
+        if let Some(from) = from
+            .filter(|from| replaces_silent_node && responds(*from) && !is_retired_or_failing(*from))
         {
-            let what = format!(
+            let waits_for = format!(
                 "node {from} to fail: the directory takes it for dead, but the group's leader reaches it"
             );
-            return Next::Wait(COPY_PERCENT, what);
+            return Next::Wait(COPY_PERCENT, waits_for);
         }
         if from == Some(me) {
             let targets = membership.members.keys().copied();
@@ -182,21 +188,21 @@ impl Steward<'_> {
     }
 
     /// Returns the wait for a learner that is still catching up, or `None` once it has caught up.
-    fn catching_up(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
+    fn wait_for_learner(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
         let progress = follower(status, learner);
         let replicated = progress.filter(|progress| progress.state == ProgressState::Replicate);
         if let Some(progress) =
             replicated.filter(|progress| progress.matched >= status.membership.index)
         {
-            let lacks = status.commit.0.saturating_sub(progress.matched.0);
-            let what = format!("node {learner} to catch up");
-            return (lacks > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, what));
+            let missing_entries = status.commit.0.saturating_sub(progress.matched.0);
+            let waits_for = format!("node {learner} to catch up");
+            return (missing_entries > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, waits_for));
         }
-        let (sent, all) = self
+        let (sent, total) = self
             .replicas
             .copied(status.group, learner)
             .unwrap_or((0, 1));
-        let what = format!("the copy of the group's state to node {learner}");
-        Some(Next::Wait(COPY_PERCENT * sent / all.max(1), what))
+        let waits_for = format!("the copy of the group's state to node {learner}");
+        Some(Next::Wait(COPY_PERCENT * sent / total.max(1), waits_for))
     }
 }

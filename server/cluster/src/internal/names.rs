@@ -42,9 +42,9 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {
-        let may_lack_record = group.0 < FIRST_GROUP_ID || recorded.is_empty();
+        let may_be_unrecorded = group.0 < FIRST_GROUP_ID || recorded.is_empty();
         recorded.contains(&group.0)
-            || (may_lack_record && record_of(catalog, *group, node).is_none())
+            || (may_be_unrecorded && record_of(catalog, *group, node).is_none())
     });
     if local.is_empty() {
         local.extend(recorded.iter().copied().map(GroupId));

@@ -19,7 +19,7 @@ use multiraft_proto::cluster::{Description, GroupRecord, NodeRecord, Records, Si
 use tonic::Status;
 
 use super::names::record_of;
-use crate::record::KEPT_MILLIS;
+use crate::record::RETENTION_MILLIS;
 use crate::{Catalog, founding, is_directory, position};
 
 /// Returns the error for a request that was refused before it changed anything.
@@ -33,20 +33,26 @@ pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
-pub(crate) fn has_member(seen: &Sighting, node: u32) -> bool {
-    seen.nodes.contains(&node) || seen.other_members.contains(&node)
+pub(crate) fn has_member(sighting: &Sighting, node: u32) -> bool {
+    sighting.nodes.contains(&node) || sighting.other_members.contains(&node)
 }
 
 /// Whether a report shows a recovery that the record lacks: the epoch is higher, and members have gone without a move.
-pub(crate) fn is_unrecorded(group: &GroupRecord, seen: &Sighting) -> bool {
-    let is_gone =
-        |node: &u32| !has_member(seen, *node) && group.r#move.is_none_or(|step| step.from != *node);
-    seen.epoch > group.epoch && group.nodes.iter().chain(&group.other_members).any(is_gone)
+pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting) -> bool {
+    let has_left_without_move = |node: &u32| {
+        !has_member(sighting, *node) && group.r#move.is_none_or(|step| step.from != *node)
+    };
+    sighting.epoch > group.epoch
+        && group
+            .nodes
+            .iter()
+            .chain(&group.other_members)
+            .any(has_left_without_move)
 }
 
 /// Whether the export file of an outcast replica is still kept at this age. Purging the tenant deletes the file early.
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
-    age < Duration::from_millis(KEPT_MILLIS) && !is_purged_tenant(catalog, group)
+    age < Duration::from_millis(RETENTION_MILLIS) && !is_purged_tenant(catalog, group)
 }
 
 /// Whether an operator has deleted a group's data for good. A former directory does not count, because its record is purged
@@ -97,7 +103,7 @@ pub struct Recovery {
     /// The newest copy of the records that has been received so far.
     newest: Records,
     /// The nodes that were asked for their copies, and whether each has responded.
-    asked: BTreeMap<u32, bool>,
+    has_responded: BTreeMap<u32, bool>,
     /// Whether a survivor hears a leader that the founder does not reach.
     has_leader: bool,
     /// A node whose copy diverges from the copies that were received before it.
@@ -125,7 +131,7 @@ impl Recovery {
             newest: copy,
             has_leader: false,
             divergent_node: None,
-            asked: [(founder.get(), true)].into(),
+            has_responded: [(founder.get(), true)].into(),
         }
     }
 
@@ -143,7 +149,7 @@ impl Recovery {
         if copy.as_ref().is_some_and(|copy| newest.contradicts(copy)) {
             self.divergent_node = Some(node.node_id);
         }
-        self.asked.insert(node.node_id, copy.is_some());
+        self.has_responded.insert(node.node_id, copy.is_some());
         if let Some(copy) =
             copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
         {
@@ -162,12 +168,12 @@ impl Recovery {
                  history, and name them in --lost"
             )));
         }
-        let find = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
+        let find_node = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
         let nodes = self.newest.nodes.iter();
         let survivors =
             nodes.filter(|node| node.wish() != Wish::Retired && !self.lost.contains(&node.node_id));
         for node in survivors.clone() {
-            match self.asked.get(&node.node_id) {
+            match self.has_responded.get(&node.node_id) {
                 None => return Ok(Next::Claim(node.clone())),
                 // This survivor has sent its copy.
                 Some(true) => {}
@@ -180,15 +186,16 @@ impl Recovery {
             }
         }
         for &id in &self.lost {
-            let node = find(id).ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
-            match self.asked.get(&id) {
+            let node =
+                find_node(id).ok_or_else(|| refused(format!("the cluster has no node {id}")))?;
+            match self.has_responded.get(&id) {
                 None => return Ok(Next::Probe(node.clone())),
                 Some(true) => return Err(refused(format!("node {id} answers, so it is not lost"))),
                 // This node has not responded, which confirms that it is lost.
                 Some(false) => {}
             }
         }
-        if find(self.founder.get())
+        if find_node(self.founder.get())
             .is_none_or(|node| node.wish() == Wish::Retired && survivors.clone().next().is_some())
         {
             return Err(refused(format!(

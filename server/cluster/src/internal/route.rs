@@ -72,13 +72,13 @@ pub fn other_voters(record: &GroupRecord, node: NodeId) -> impl Iterator<Item = 
 
 /// Returns the key by which members are sorted for the first round. The lowest key is tried first.
 pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<> {
-    let leaves = record.is_some_and(|record| !stays(record, member.node));
-    let follows = record.and_then(preferred_leader) != Some(member.node);
+    let is_leaving = record.is_some_and(|record| !stays(record, member.node));
+    let is_not_preferred_leader = record.and_then(preferred_leader) != Some(member.node);
     (
         member.is_down,
-        leaves,
+        is_leaving,
         member.is_late,
-        follows,
+        is_not_preferred_leader,
         !member.is_near,
     )
 }
@@ -107,8 +107,8 @@ pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<N
 
 /// Returns the member that leads whenever it is healthy.
 fn preferred_leader(record: &GroupRecord) -> Option<NodeId> {
-    let at = (record.group_id as usize).checked_rem(record.nodes.len())?;
-    NodeId::new(record.nodes[at])
+    let index = (record.group_id as usize).checked_rem(record.nodes.len())?;
+    NodeId::new(record.nodes[index])
 }
 
 #[cfg(test)]

@@ -14,13 +14,13 @@ use crate::{Catalog, is_live, members};
 pub const SEAT_STRIDE: u32 = 10_000;
 
 /// Whether two different node ids belong to one seat.
-fn are_siblings(one: u32, other: u32) -> bool {
+fn are_ids_of_one_seat(one: u32, other: u32) -> bool {
     one != other && one % SEAT_STRIDE == other % SEAT_STRIDE
 }
 
 /// Whether two nodes are different disks of one seat.
 pub fn share_seat(one: &NodeRecord, other: &NodeRecord) -> bool {
-    are_siblings(one.node_id, other.node_id) && one.raft_address == other.raft_address
+    are_ids_of_one_seat(one.node_id, other.node_id) && one.raft_address == other.raft_address
 }
 
 /// The state that a blank seat reports while it waits for a cluster.
@@ -59,17 +59,17 @@ pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Foun
     {
         return Founding::Yield;
     }
-    let objects = |response: &Option<Waiting>| {
+    let blocks_creation = |response: &Option<Waiting>| {
         response.is_none_or(|other| other.is_candidate && other.seat != seat)
     };
-    if let Some(index) = responses.iter().position(objects) {
+    if let Some(index) = responses.iter().position(blocks_creation) {
         return Founding::Await(index);
     }
-    let own = responses[..listed]
+    let own_index = responses[..listed]
         .iter()
         .flatten()
         .position(|other| other.seat == seat);
-    own.map_or(Founding::Unlisted, Founding::Found)
+    own_index.map_or(Founding::Unlisted, Founding::Found)
 }
 
 /// The reason why the other nodes cannot rely on a seat yet.
@@ -94,14 +94,17 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     {
         return Err(Unhealed::Unenrolled);
     }
-    if !catalog.nodes().any(|it| are_siblings(it.node_id, node)) {
+    if !catalog
+        .nodes()
+        .any(|it| are_ids_of_one_seat(it.node_id, node))
+    {
         return Ok(());
     }
     let is_retired = |id: &u32| catalog.is_retired(*id);
-    let can_heal =
+    let is_repairable =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
-    for group in catalog.groups().filter(can_heal) {
-        if let Some(id) = members(group).find(|id| are_siblings(*id, node)) {
+    for group in catalog.groups().filter(is_repairable) {
+        if let Some(id) = members(group).find(|id| are_ids_of_one_seat(*id, node)) {
             return Err(if id > node {
                 Unhealed::LaterVoter(id)
             } else if is_retired(&id) {

@@ -32,7 +32,7 @@ use multiraft_proto::cluster::{GroupRecord, Sighting, Voter};
 use multiraft_proto::kv_command::{Fence, GroupName};
 
 use super::follow::GroupUpdate;
-use super::recovery::{epoch, is_purged_tenant, is_unrecorded};
+use super::recovery::{epoch, is_purged_tenant, shows_unrecorded_recovery};
 use crate::record::is_sealed;
 use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
@@ -45,7 +45,7 @@ pub const JOIN_TIME: Duration = Duration::from_secs(5);
 /// How long a removed replica waits to learn of its removal from its group. The other members may need its vote until then.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica must be missing before that is reported. A damaged replica leaves and joins again by itself.
-const ABSENCE_TIME: Duration = Duration::from_secs(5);
+const ABSENCE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// The tenant's name, port and fence, as the group's own log has them.
 #[derive(Debug, Clone, Default)]
@@ -177,9 +177,9 @@ impl Task {
                 Action::Confirm
             }
             _ if !steward.is_current => Action::Wait,
-            (Need::Join, Some(record)) => {
-                steward.joining(record).map_or(Action::Wait, Action::Join)
-            }
+            (Need::Join, Some(record)) => steward
+                .membership_for_join(record)
+                .map_or(Action::Wait, Action::Join),
             (Need::Lead, _) => Action::Confirm,
             (Need::StopOutcast | Need::Retire, Some(record))
                 if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
@@ -195,7 +195,7 @@ impl Task {
                     _ => Action::Stop,
                 }
             }
-            (Need::ReportAbsence, Some(record)) if waited > ABSENCE_TIME => {
+            (Need::ReportAbsence, Some(record)) if waited > ABSENCE_REPORT_DELAY => {
                 Action::Publish(GroupUpdate::Absent(record.revision))
             }
             _ => Action::Wait,
@@ -209,31 +209,33 @@ impl Task {
             "the status is that of the task's group"
         );
         // After a quorum recovery, the leader tracks only the survivors until it has removed the lost members.
-        let is_settled = status.membership.joint.is_none()
+        let is_membership_settled = status.membership.joint.is_none()
             && status.followers.len() + 1 >= status.membership.members.len();
         if status.leader != Some(steward.node)
-            || !is_settled
+            || !is_membership_settled
             || self.last != Some((Need::Lead, steward.version(self.group)))
         {
             return Action::Wait;
         }
         let logged = steward.replicas.logged(self.group);
         let fence = logged.fence;
-        let mut seen = sighting(self.group, &status.membership, logged);
-        seen.epoch = epoch(status.term);
+        let mut group_state = sighting(self.group, &status.membership, logged);
+        group_state.epoch = epoch(status.term);
         let Some(record) = steward.catalog.group(self.group.0) else {
-            return Action::Publish(GroupUpdate::Seen(seen.into()));
+            return Action::Publish(GroupUpdate::Seen(group_state.into()));
         };
         if let Some(command) = steward.fence_command(record) {
             return Action::Propose(command);
         }
-        seen.revision = record.revision;
-        seen.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
-        let is_urgent = seen.is_fenced && !is_unrecorded(record, &seen);
+        group_state.revision = record.revision;
+        group_state.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
+        let is_urgent = group_state.is_fenced && !shows_unrecorded_recovery(record, &group_state);
         match (steward.is_current, record.is_pinned || is_urgent) {
             (false, _) => Action::Wait,
-            (true, true) => report(record, seen),
-            (true, false) => steward.advance(record, status, seen, now.saturating_sub(self.since)),
+            (true, true) => report_if_needed(record, group_state),
+            (true, false) => {
+                steward.advance_move(record, status, group_state, now.saturating_sub(self.since))
+            }
         }
     }
 
@@ -244,25 +246,32 @@ impl Task {
     }
 }
 
-/// Returns the groups whose records have changed since the catalog position `seen`, and advances `seen` to the current one.
-pub fn changed_groups(catalog: &Catalog, seen: &mut (u32, u64)) -> Vec<GroupId> {
-    let (generation, revision) =
-        std::mem::replace(seen, catalog.cluster().map(position).unwrap_or_default());
-    let changed = catalog.groups_since(if generation == seen.0 { revision } else { 0 });
+/// Returns the groups whose records have changed since the catalog position `last_position`, and advances `last_position` to the
+/// current one.
+pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
+    let (generation, revision) = std::mem::replace(
+        last_position,
+        catalog.cluster().map(position).unwrap_or_default(),
+    );
+    let changed = catalog.groups_since(if generation == last_position.0 {
+        revision
+    } else {
+        0
+    });
     changed.map(|group| GroupId(group.group_id)).collect()
 }
 
 /// Returns the description of a replica's group that is reported to the directory.
 pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sighting {
-    let with = |is_voter: bool| {
+    let members_where = |is_voter: bool| {
         let members = membership.members.iter();
         let members = members.filter(|(_, member)| (member.role == MemberRole::Voter) == is_voter);
         members.map(|(node, _)| node.get()).collect()
     };
     Sighting {
         group_id: group.0,
-        nodes: with(true),
-        other_members: with(false),
+        nodes: members_where(true),
+        other_members: members_where(false),
         configuration: membership.index.0,
         name: logged.name,
         port: logged.port,
@@ -278,15 +287,16 @@ fn is_changing(record: &GroupRecord) -> bool {
 }
 
 /// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
-fn needs_report(record: &GroupRecord, seen: &Sighting) -> bool {
+fn needs_report(record: &GroupRecord, group_state: &Sighting) -> bool {
     is_changing(record)
-        || (&seen.nodes, &seen.other_members) != (&record.nodes, &record.other_members)
-        || (seen.has_met_all && !record.founders.is_empty())
+        || (&group_state.nodes, &group_state.other_members)
+            != (&record.nodes, &record.other_members)
+        || (group_state.has_met_all && !record.founders.is_empty())
 }
 
-pub(super) fn report(record: &GroupRecord, seen: Sighting) -> Action {
-    if needs_report(record, &seen) {
-        Action::Publish(GroupUpdate::Seen(seen.into()))
+pub(super) fn report_if_needed(record: &GroupRecord, group_state: Sighting) -> Action {
+    if needs_report(record, &group_state) {
+        Action::Publish(GroupUpdate::Seen(group_state.into()))
     } else {
         Action::Wait
     }
@@ -296,9 +306,9 @@ impl Steward<'_> {
     /// Returns the local voters without a usable state, and the unreachable or stalled voters of the groups that this node leads.
     pub fn unfit_voters(&self) -> Vec<Voter> {
         let (me, replicas, mut unfit) = (self.node, self.replicas, Vec::new());
-        let is_here =
+        let is_local_voter =
             |it: &&GroupRecord| it.nodes.contains(&me.get()) && it.state() != State::Purged;
-        for record in self.catalog.groups().filter(is_here) {
+        for record in self.catalog.groups().filter(is_local_voter) {
             let group @ GroupId(group_id) = GroupId(record.group_id);
             let leads = replicas.replica(group).is_some_and(|it| it.1 == Some(me));
             let is_unfit = |node: &&u32| match NodeId::new(**node) {
@@ -315,9 +325,10 @@ impl Steward<'_> {
     fn may_rely_on_replica(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
         let is_overdue = self.is_current && waited > REMOVAL_TIMEOUT;
-        let may_lag = record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
+        let may_record_be_stale =
+            record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
         let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
-        is_tenant && (may_lag || record.nodes.contains(&me))
+        is_tenant && (may_record_be_stale || record.nodes.contains(&me))
     }
 
     fn generation(&self) -> u32 {
@@ -336,7 +347,7 @@ impl Steward<'_> {
         )
     }
 
-    fn is_coming(&self, record: &GroupRecord) -> bool {
+    fn is_move_target(&self, record: &GroupRecord) -> bool {
         (record.r#move).is_some_and(|step| step.to == self.node.get() && !step.is_undone)
     }
 
@@ -347,19 +358,20 @@ impl Steward<'_> {
             return self.need_without_replica(record?);
         };
         // The directory's group id falls with each generation.
-        let is_former = is_directory(group.0) && group.0 > directory_group(self.generation());
-        if is_former || self.replicas.is_outcast(group) {
+        let is_former_directory =
+            is_directory(group.0) && group.0 > directory_group(self.generation());
+        if is_former_directory || self.replicas.is_outcast(group) {
             // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
-            let seen = sighting(group, &membership, Logged::default());
-            let is_other =
-                record.is_some_and(|it| !same_group(it, &seen) && !it.outcasts.contains(&me));
-            let stays = is_other && is_purged_tenant(self.catalog, group.0);
-            return (!stays).then_some(Need::SetAside);
+            let group_state = sighting(group, &membership, Logged::default());
+            let is_unrelated_record = record
+                .is_some_and(|it| !same_group(it, &group_state) && !it.outcasts.contains(&me));
+            let must_keep = is_unrelated_record && is_purged_tenant(self.catalog, group.0);
+            return (!must_keep).then_some(Need::SetAside);
         }
         let leads = leader == Some(self.node);
-        let as_leader = if leads { Need::Lead } else { Need::StandBy };
+        let leader_need = if leads { Need::Lead } else { Need::StandBy };
         let Some(record) = record else {
-            return (group.0 < FIRST_GROUP_ID && self.is_current).then_some(as_leader);
+            return (group.0 < FIRST_GROUP_ID && self.is_current).then_some(leader_need);
         };
         if record.outcasts.contains(&me) {
             return Some(Need::StopOutcast);
@@ -372,23 +384,24 @@ impl Steward<'_> {
             // This is the common case.
             return None;
         }
-        let seen = sighting(group, &membership, Logged::default());
+        let group_state = sighting(group, &membership, Logged::default());
         // In the first case, the record describes an unrelated group with the same id.
-        if !is_member && !same_group(record, &seen) {
+        if !is_member && !same_group(record, &group_state) {
             None
         } else if is_purged {
             Some(Need::Purge)
-        } else if self.is_coming(record)
+        } else if self.is_move_target(record)
             && !(self.replicas.has_state(group) && membership.members.contains_key(&self.node))
         {
             Some(Need::Join)
         } else if !is_member && !leads && !record.is_pinned {
-            let is_led = leader.is_some_and(|leader| self.replicas.is_connected(leader));
-            (!is_led && seen.configuration < record.configuration).then_some(Need::Retire)
+            let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
+            (!reaches_leader && group_state.configuration < record.configuration)
+                .then_some(Need::Retire)
         } else {
-            let differs = self.fence_command(record).is_some()
-                || self.moved_member(record, &membership).is_some();
-            (differs || needs_report(record, &seen)).then_some(as_leader)
+            let needs_proposal = self.fence_command(record).is_some()
+                || self.member_with_new_address(record, &membership).is_some();
+            (needs_proposal || needs_report(record, &group_state)).then_some(leader_need)
         }
     }
 
@@ -407,7 +420,7 @@ impl Steward<'_> {
         } else if is_voter {
             (!record.is_pinned && record.nodes.len() > 1).then_some(Need::ReportAbsence)
         } else {
-            self.is_coming(record).then_some(Need::Join)
+            self.is_move_target(record).then_some(Need::Join)
         }
     }
 
@@ -436,7 +449,7 @@ impl Steward<'_> {
             None
         } else if logged.fence.is_some()
             || record.pending.is_some()
-            || self.catalog.older_nodes().is_empty()
+            || self.catalog.nodes_on_older_release().is_empty()
         {
             fence::is_newer(wanted, logged.fence).then(|| fence::encode(wanted, name))
         } else if self.is_current && logged.name != name {
@@ -467,7 +480,7 @@ impl Steward<'_> {
     }
 
     /// Returns the membership with which this node joins the group as a learner.
-    fn joining(&self, record: &GroupRecord) -> Option<Membership> {
+    fn membership_for_join(&self, record: &GroupRecord) -> Option<Membership> {
         let (role, address) = (MemberRole::Learner, self.address_of(self.node)?);
         let mut membership = self.membership(&record.nodes);
         // Omit a former node with the same address. The group's leader removes that node.

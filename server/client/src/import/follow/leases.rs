@@ -25,7 +25,7 @@ struct Renewals {
     /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL.
     leases: BTreeMap<i64, (Duration, Option<Instant>)>,
     /// Whether the leases from the imported snapshot have been listed and added to `leases`.
-    is_complete: bool,
+    has_listed_all: bool,
 }
 
 impl Leases {
@@ -50,7 +50,7 @@ impl Leases {
     pub(super) fn ids(&self) -> Option<Vec<i64>> {
         let renewals = self.renewals.lock();
         let ids = || renewals.leases.keys().copied().collect();
-        renewals.is_complete.then(ids)
+        renewals.has_listed_all.then(ids)
     }
 
     pub(super) fn has(&self, id: i64) -> bool {
@@ -59,8 +59,8 @@ impl Leases {
 
     /// Starts to renew a lease that was just granted in the group.
     pub(super) fn add(&self, id: i64, seconds: i64) {
-        let time = Duration::from_secs(seconds.unsigned_abs());
-        self.renewals.lock().leases.insert(id, (time, None));
+        let ttl = Duration::from_secs(seconds.unsigned_abs());
+        self.renewals.lock().leases.insert(id, (ttl, None));
     }
 
     /// Stops renewing a lease that was revoked in the group.
@@ -88,7 +88,7 @@ impl Leases {
 /// Renews each lease after a third of its TTL. Returns only when a call to the group fails.
 async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Result<(), Error> {
     let client = target.connect().await?;
-    if !renewals.lock().is_complete {
+    if !renewals.lock().has_listed_all {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});
         let mut lease = client.lease();
         let response = client.answer("import", lease.lease_leases(request)).await?;
@@ -99,20 +99,23 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
             let unknown = (Duration::ZERO, None);
             renewals.leases.entry(lease.id).or_insert(unknown);
         }
-        renewals.is_complete = true;
+        renewals.has_listed_all = true;
     }
     loop {
         let now = Instant::now();
-        let is_due = |(time, renewed): &(Duration, Option<Instant>)| {
-            renewed.is_none_or(|renewed| now >= renewed + *time / 3)
+        let needs_renewal = |(ttl, renewed): &(Duration, Option<Instant>)| {
+            renewed.is_none_or(|renewed| now >= renewed + *ttl / 3)
         };
-        let due: Vec<i64> = {
+        let to_renew: Vec<i64> = {
             let renewals = renewals.lock();
-            let due = renewals.leases.iter().filter(|(_, lease)| is_due(lease));
-            due.map(|(id, _)| *id).collect()
+            let to_renew = renewals
+                .leases
+                .iter()
+                .filter(|(_, lease)| needs_renewal(lease));
+            to_renew.map(|(id, _)| *id).collect()
         };
-        if !due.is_empty() {
-            let requests = due.into_iter().map(|id| LeaseKeepAliveRequest { id });
+        if !to_renew.is_empty() {
+            let requests = to_renew.into_iter().map(|id| LeaseKeepAliveRequest { id });
             let requests = tokio_stream::iter(requests.collect::<Vec<_>>());
             let request = client.group_request(&target.group, requests);
             let mut lease = client.lease();

@@ -31,7 +31,7 @@ pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest>
         Some(kv) if !is_deletion(event) => put(kv),
         _ => delete(key_of(event), Bytes::new()),
     });
-    guarded(revision, ops.collect())
+    guarded_transaction(revision, ops.collect())
 }
 
 /// Like [`transaction`], but deletes adjacent keys as one range. `present` must have the group's keys from the first deleted key
@@ -55,7 +55,7 @@ pub(super) fn with_ranges(
             continue;
         }
         let end = [&key[..], b"\0"].concat();
-        let follows = last.as_ref().is_some_and(|last| {
+        let extends_range = last.as_ref().is_some_and(|last| {
             let after = (
                 std::ops::Bound::Excluded(last.clone()),
                 std::ops::Bound::Unbounded,
@@ -63,16 +63,18 @@ pub(super) fn with_ranges(
             present.range(after).next() == Some(&key)
         });
         match ops.last_mut().and_then(|op| op.request.as_mut()) {
-            Some(Request::RequestDeleteRange(range)) if follows => range.range_end = end.into(),
+            Some(Request::RequestDeleteRange(range)) if extends_range => {
+                range.range_end = end.into()
+            }
             _ => ops.push(delete(key.clone(), end.into())),
         }
         last = Some(key);
     }
-    guarded(revision, ops)
+    guarded_transaction(revision, ops)
 }
 
 /// Builds a transaction that applies `ops` only if none of their keys has been modified at or after `revision`.
-fn guarded(revision: i64, ops: Vec<RequestOp>) -> Option<TxnRequest> {
+fn guarded_transaction(revision: i64, ops: Vec<RequestOp>) -> Option<TxnRequest> {
     let unchanged = |(key, range_end)| Compare {
         result: CompareResult::Less.into(),
         target: CompareTarget::Mod.into(),

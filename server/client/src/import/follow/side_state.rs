@@ -24,14 +24,14 @@ impl Follower {
         let seconds = self.source_lease_seconds(id).await?;
         let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
         self.grant(id, ttl).await?;
-        self.guessed.extend(seconds.is_none().then_some(id));
+        self.guessed_leases.extend(seconds.is_none().then_some(id));
         Ok(())
     }
 
     /// Corrects a guessed TTL if the etcd has granted the same lease id again. The group's lease is revoked and granted anew, but
     /// only while it has no keys, because the revocation then creates no revision.
-    pub(super) async fn correct_lease(&mut self, id: i64) -> Result<(), Error> {
-        if !self.guessed.contains(&id) {
+    pub(super) async fn correct_guessed_ttl(&mut self, id: i64) -> Result<(), Error> {
+        if !self.guessed_leases.contains(&id) {
             return Ok(());
         }
         let Some(seconds) = self.source_lease_seconds(id).await? else {
@@ -72,14 +72,14 @@ impl Follower {
         })
         .await?;
         self.leases.add(id, ttl);
-        self.guessed.remove(&id);
+        self.guessed_leases.remove(&id);
         Ok(())
     }
 
     /// Returns a lease's TTL in the etcd, or `None` if the lease has ended there. Retries until a stop is requested.
     async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Error> {
         loop {
-            let asked = async {
+            let lookup = async {
                 let link = match self.lease_link.take() {
                     Some(link) => link,
                     None => self.source.connect().await?,
@@ -88,7 +88,7 @@ impl Follower {
                 self.lease_link = Some(link);
                 Ok(seconds)
             };
-            match asked.await {
+            match lookup.await {
                 Ok(seconds) => return Ok(seconds),
                 Err(failure) => tokio::select! {
                     () = self.stop.notified() => return Err(failure),
@@ -100,7 +100,7 @@ impl Follower {
 
     /// Warns if the etcd's users or roles have changed, which a watch does not report. The check is skipped if either side does
     /// not return its auth revision.
-    pub(super) async fn compare_users(&self) {
+    pub(super) async fn warn_if_users_changed(&self) {
         let in_source = async { self.source.connect().await?.auth_revision().await };
         let request = self
             .client
@@ -118,7 +118,7 @@ impl Follower {
 
     /// Grants and revokes leases in the group until it has the same ones as the etcd. The watch does not report leases without
     /// keys, because they create no revision.
-    pub(super) async fn compare_leases(&mut self) -> Result<(), Error> {
+    pub(super) async fn sync_leases(&mut self) -> Result<(), Error> {
         // The comparison is skipped until the group's leases have been listed.
         let Some(in_group) = self.leases.ids() else {
             return Ok(());
@@ -149,13 +149,13 @@ impl Follower {
                     }
                     Ok(_) | Err(_) => {
                         self.leases.remove(*id);
-                        self.guessed.remove(id);
+                        self.guessed_leases.remove(id);
                     }
                 }
             }
         }
         for id in in_source {
-            self.correct_lease(id).await?;
+            self.correct_guessed_ttl(id).await?;
             if !self.leases.has(id)
                 && let Some(seconds) = link.lease_seconds(id).await?
             {
@@ -168,9 +168,11 @@ impl Follower {
     /// Compacts the group as far as the etcd is compacted. The group would otherwise grow until it reaches its quota.
     pub(super) async fn compact(&mut self) -> Result<(), Error> {
         let link = self.source.connect().await?;
-        let begin = link.compacted(self.compacted).await?;
+        let source_compacted = link.compacted(self.compacted).await?;
         // A group that is behind can only be compacted up to its own revision.
-        let revision = begin.unwrap_or_default().min(self.at);
+        let revision = source_compacted
+            .unwrap_or_default()
+            .min(self.group_revision);
         if revision <= self.compacted {
             return Ok(());
         }

@@ -134,13 +134,13 @@ async fn follower(etcd: &Served, nodes: &[&Served]) -> (Follower, Watch) {
     let watch = Watch::start(source.clone(), 2, target.clone());
     let follower = Follower::new(target, GroupRef::Id(GROUP), source, leases);
     let mut follower = follower.await.unwrap();
-    follower.at = 1;
+    follower.group_revision = 1;
     (follower, watch)
 }
 
 async fn reach(follower: &mut Follower, watch: &mut Watch, revision: i64) {
     let reaching = async {
-        while follower.at < revision {
+        while follower.group_revision < revision {
             let changes = watch.next().await.unwrap();
             follower.replay_changes(changes).await.unwrap();
         }
@@ -287,7 +287,7 @@ async fn an_etcd_without_a_leader_for_a_moment_does_not_spoil_the_end() {
         std::future::pending::<()>().await;
     };
     let ended = tokio::select! {
-        ended = tokio::time::timeout(PATIENCE, follower.end(watch)) => ended,
+        ended = tokio::time::timeout(PATIENCE, follower.final_catch_up(watch)) => ended,
         () = elects => unreachable!("it is pending"),
     };
     assert_eq!(ended.expect("it ends").unwrap(), 2);

@@ -30,7 +30,8 @@ impl Watch {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
         let listening = async move {
             let mut has_warned = false;
-            while let Err(failure) = listen(&source, &mut revision, &mut has_warned, &sender).await
+            while let Err(failure) =
+                forward_changes(&source, &mut revision, &mut has_warned, &sender).await
             {
                 if !has_warned {
                     target.warn(&format!("{failure}; trying again"));
@@ -57,18 +58,18 @@ impl Watch {
 
 /// Forwards the changes from the revision `next` on. Returns an error if the connection breaks, and `Ok` if the watch has ended
 /// for good.
-async fn listen(
+async fn forward_changes(
     source: &Source,
     next: &mut i64,
     has_warned: &mut bool,
-    to: &mpsc::Sender<Result<Changes, Error>>,
+    sender: &mpsc::Sender<Result<Changes, Error>>,
 ) -> Result<(), Error> {
     let link = source.connect().await?;
     // Start one revision early, so that a compaction at `next` also fails the watch. Such a compaction makes older etcds (before
     // 3.4.34 and 3.5.16) forget that revision's deletions, and report its other events as if they were complete.
-    let mut watched = link.watch((*next - 1).max(1)).await?;
+    let mut stream = link.watch((*next - 1).max(1)).await?;
     loop {
-        let response = watched.next().await;
+        let response = stream.next().await;
         let response = response.map_err(|status| link.failure(&status))?;
         if response.compact_revision > 0 {
             let message = format!(
@@ -77,7 +78,7 @@ async fn listen(
                 response.compact_revision
             );
             // An error only means that the receiver was dropped.
-            to.send(Err(refused(message))).await.ok();
+            sender.send(Err(refused(message))).await.ok();
             return Ok(());
         }
         if response.canceled {
@@ -89,7 +90,7 @@ async fn listen(
         if let Some(last) = events.last().and_then(|event| event.kv.as_ref()) {
             *next = last.mod_revision + 1;
         }
-        if to.send(Ok(Changes { events, newest })).await.is_err() {
+        if sender.send(Ok(Changes { events, newest })).await.is_err() {
             return Ok(());
         }
     }

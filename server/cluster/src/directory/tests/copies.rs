@@ -123,7 +123,7 @@ fn a_group_avoids_a_node_for_ten_minutes_or_until_it_moves_there() {
         edit(&mut directory, FIRST_GROUP_ID, |it| {
             (it.nodes, it.r#move) = (vec![1, 2, 3], Some(step));
         });
-        directory.avoid(FIRST_GROUP_ID, 4);
+        directory.avoid_node(FIRST_GROUP_ID, 4);
         directory.now.led += Duration::from_secs(seconds);
         directory.update_planner_unfit();
         assert_eq!(
@@ -150,7 +150,7 @@ fn a_voter_without_a_replica_leaves_only_a_managed_group_that_keeps_a_quorum() {
         });
         let (revision, mut changed) = (directory.cluster().revision - age, BTreeMap::new());
         directory.absences = [((FIRST_GROUP_ID, 1), Some(revision))].into();
-        directory.after_absences(&mut changed);
+        directory.apply_absences(&mut changed);
         let step = changed.get(&FIRST_GROUP_ID).and_then(|it| it.r#move);
         assert_eq!(step.map(|it| it.from), want, "{case:?}");
     }

@@ -274,7 +274,7 @@ fn a_group_is_neither_replaced_nor_purged_before_it_has_logged_its_seal() {
             let mut seen = sighting(record, record.nodes.clone(), record.configuration);
             seen.is_fenced = is_fenced;
             directory.sightings.insert(id, seen);
-            let led = Duration::from_millis(2 * KEPT_MILLIS);
+            let led = Duration::from_millis(2 * RETENTION_MILLIS);
             let change = directory.tick(Now { led, millis: 0 });
             write(&mut directory, change);
         }

@@ -19,7 +19,7 @@ fn history(digits: &str) -> Directory {
             ..Change::default()
         };
         let mut batches = change.batches(&directory.cluster());
-        tenures::mark(&mut batches, &directory.catalog, tenure.into());
+        tenures::tag_batches(&mut batches, &directory.catalog, tenure.into());
         directory.apply(batches.remove(0));
     }
     directory

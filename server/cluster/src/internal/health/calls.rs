@@ -10,7 +10,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 /// A call that ends without an outcome after this long counts as failed, even if its client has cancelled it.
 pub const LONG_WAIT: Duration = Duration::from_millis(400);
 /// A streak of failures that lasts this long cannot be explained by an election.
-const LONG_STREAK: Duration = Duration::from_secs(4);
+const MIN_FAILING_TIME: Duration = Duration::from_secs(4);
 /// How long a failure or a slow call is remembered. A success ends a streak of failures earlier.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(8);
 /// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less.
@@ -21,7 +21,7 @@ const STREAM_OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Calls {
     streaks: BTreeMap<GroupId, Streak>,
     /// The last time at which a member was slow with a group's call, or declined it.
-    late: BTreeMap<(GroupId, NodeId), Duration>,
+    last_slow_at: BTreeMap<(GroupId, NodeId), Duration>,
 }
 
 /// Consecutive failed calls of one group: the times of the first and last failure, and the member of the last one.
@@ -35,16 +35,16 @@ struct Streak {
 impl Calls {
     /// Records that a member was slow with a group's call, or declined it.
     pub fn on_late(&mut self, now: Duration, group: GroupId, member: NodeId) {
-        self.late.insert((group, member), now);
+        self.last_slow_at.insert((group, member), now);
     }
 
     pub fn on_failure(&mut self, now: Duration, group: GroupId, member: NodeId) {
-        let open = self
+        let ongoing = self
             .streaks
             .get(&group)
             .filter(|streak| now < streak.last + FAILURE_LIFETIME);
         let streak = Streak {
-            first: open.map_or(now, |streak| streak.first),
+            first: ongoing.map_or(now, |streak| streak.first),
             last: now,
             member,
         };
@@ -62,18 +62,19 @@ impl Calls {
 
     /// Whether the member has recently been slow with this group, so that other members should get its calls first.
     pub fn is_late(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
-        self.late
+        self.last_slow_at
             .get(&(group, member))
             .is_some_and(|at| now < *at + FAILURE_LIFETIME)
     }
 
     /// Forgets old outcomes. Returns the groups with a long streak, each with the member of its last failure.
     pub fn failing(&mut self, now: Duration) -> BTreeMap<GroupId, NodeId> {
-        self.late.retain(|_, at| now < *at + FAILURE_LIFETIME);
+        self.last_slow_at
+            .retain(|_, at| now < *at + FAILURE_LIFETIME);
         self.streaks
             .retain(|_, streak| now < streak.last + FAILURE_LIFETIME);
         let streaks = self.streaks.iter();
-        let long = streaks.filter(|(_, streak)| streak.last >= streak.first + LONG_STREAK);
+        let long = streaks.filter(|(_, streak)| streak.last >= streak.first + MIN_FAILING_TIME);
         long.map(|(group, streak)| (*group, streak.member))
             .collect()
     }
@@ -86,10 +87,10 @@ pub struct OutageTimer(Option<(Duration, Duration)>);
 impl OutageTimer {
     /// Records that the replica is out of service. Returns whether the outage has lasted long enough to end the stream.
     pub fn on_outage(&mut self, now: Duration) -> bool {
-        let unbroken = self
+        let ongoing = self
             .0
             .filter(|(_, last)| now < *last + STREAM_OUTAGE_TIMEOUT);
-        let first = unbroken.map_or(now, |(first, _)| first);
+        let first = ongoing.map_or(now, |(first, _)| first);
         self.0 = Some((first, now));
         now >= first + STREAM_OUTAGE_TIMEOUT
     }

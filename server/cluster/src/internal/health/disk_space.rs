@@ -26,7 +26,7 @@ const REPEAT_PERIOD: Duration = Duration::from_secs(1);
 /// How long a notice is valid. It expires because its sender may restart with more free space.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(6);
 /// The maximum number of groups in one part of a notice. An id takes up to five bytes, and the transport accepts 4 KiB.
-const PART_GROUPS: usize = 800;
+const MAX_GROUPS_PER_PART: usize = 800;
 
 /// One node's report about full disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ struct Notice {
 }
 
 impl Notice {
-    fn reports_lack(&self) -> bool {
+    fn reports_shortage(&self) -> bool {
         self.lacks_room || !self.groups.is_empty()
     }
 
@@ -47,7 +47,7 @@ impl Notice {
         let mut ids = self.groups.iter().map(|group| group.0).peekable();
         let (mut parts, mut next) = (Vec::new(), Some(0));
         while let Some(first) = next {
-            let full_groups = ids.by_ref().take(PART_GROUPS).collect();
+            let full_groups = ids.by_ref().take(MAX_GROUPS_PER_PART).collect();
             next = ids.peek().copied();
             parts.push(PeerRequest {
                 lacks_room: Some(self.lacks_room),
@@ -61,7 +61,7 @@ impl Notice {
     }
 
     /// Merges one received part, which replaces the groups in its range of ids.
-    fn take_part(&mut self, part: &PeerRequest) {
+    fn merge_part(&mut self, part: &PeerRequest) {
         self.lacks_room = part.lacks_room();
         let is_covered = |group: &GroupId| {
             group.0 >= part.full_groups_first
@@ -100,9 +100,9 @@ pub(super) struct FullDisks {
 
 impl FullDisks {
     pub fn on_notice(&mut self, now: Duration, from: NodeId, part: &PeerRequest) {
-        let (at, notice) = self.received.entry(from).or_default();
-        *at = now;
-        notice.take_part(part);
+        let (received_at, notice) = self.received.entry(from).or_default();
+        *received_at = now;
+        notice.merge_part(part);
     }
 
     pub fn on_notified(&mut self, peer: NodeId) {
@@ -113,15 +113,15 @@ impl FullDisks {
     /// groups, if it has just been read.
     pub fn step(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         visited: Option<&[LedGroup]>,
         progress: &Progress,
         verdicts: &mut Verdicts,
         actions: &mut Vec<Action>,
     ) {
-        let node = at.settings.node;
+        let node = context.settings.node;
         self.received.retain(|_, (since, notice)| {
-            at.now < *since + NOTICE_LIFETIME && notice.reports_lack()
+            context.now < *since + NOTICE_LIFETIME && notice.reports_shortage()
         });
         for (&peer, (_, notice)) in &self.received {
             verdicts
@@ -131,7 +131,7 @@ impl FullDisks {
                 .reported_full
                 .insert(peer, Arc::clone(&notice.groups));
         }
-        self.own.lacks_room = at.seen.disk.refuses_puts();
+        self.own.lacks_room = context.observed.disk.refuses_puts();
         verdicts
             .full_nodes
             .extend(self.own.lacks_room.then_some(node));
@@ -143,20 +143,20 @@ impl FullDisks {
             visited
         };
         if let Some(led) = visited {
-            self.evaluate_groups(at, led, progress, verdicts, actions);
+            self.evaluate_groups(context, led, progress, verdicts, actions);
         }
         verdicts
             .reported_full
             .insert(node, Arc::clone(&self.own.groups));
         verdicts.needing = Arc::clone(&self.needing);
         verdicts.declined = Arc::clone(&self.declined);
-        self.notify(at, actions);
+        self.notify(context, actions);
     }
 
     /// Finds the led groups that need a full voter, and declines the groups that have a quorum without this node.
     fn evaluate_groups(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         led: &[LedGroup],
         progress: &Progress,
         verdicts: &Verdicts,
@@ -164,11 +164,11 @@ impl FullDisks {
     ) {
         let full = &verdicts.full_nodes;
         let needs_full_voter = |led: &&LedGroup| {
-            let mut live: BTreeSet<_> = working(led, progress).collect();
-            live.insert(at.settings.node);
+            let mut live: BTreeSet<_> = working_followers(led, progress).collect();
+            live.insert(context.settings.node);
             // A full voter counts as live, although it makes no progress while it declines the group.
             live.extend(full);
-            depends_on(&led.members, &live, full)
+            quorum_needs_full_voter(&led.members, &live, full)
         };
         self.own.groups = Arc::new(
             led.iter()
@@ -177,9 +177,9 @@ impl FullDisks {
                 .collect(),
         );
 
-        let (needing, mut declined) = self.divide_groups(at, verdicts);
+        let (needing, mut declined) = self.partition_by_need(context, verdicts);
         // Groups are declined only if another group needs the reserve, and half of that reserve is already used.
-        if needing.is_empty() || at.seen.disk.free_space < FreeSpace::FewDeletions {
+        if needing.is_empty() || context.observed.disk.free_space < FreeSpace::FewDeletions {
             declined.clear();
         }
         self.needing = Arc::new(needing);
@@ -188,15 +188,16 @@ impl FullDisks {
             let is_target = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
             // A leader cannot decline its own group, so it transfers the leadership first.
             if declined.remove(&led.group)
-                && let Some(target) = working(led, progress).find(is_target)
+                && let Some(target) = working_followers(led, progress).find(is_target)
             {
                 transfers.push(Action::Transfer(led.group, target));
             }
         }
         if transfers.is_empty() {
             self.transfers = Backoff::default();
-        } else if self.transfers.is_due(at.now) {
-            self.transfers.on_attempt(at.now, at.settings.election_time);
+        } else if self.transfers.is_due(context.now) {
+            self.transfers
+                .on_attempt(context.now, context.settings.election_time);
             actions.append(&mut transfers);
         }
         if *self.declined != declined {
@@ -207,16 +208,16 @@ impl FullDisks {
 
     /// Returns the local groups that need a full voter, and the other local groups. Both sets are empty while this node has
     /// space.
-    fn divide_groups(
+    fn partition_by_need(
         &self,
-        at: StepContext,
+        context: StepContext,
         verdicts: &Verdicts,
     ) -> (BTreeSet<GroupId>, BTreeSet<GroupId>) {
         if !self.own.lacks_room {
             return Default::default();
         }
-        let lookups = at.seen.lookups;
-        let is_needed = |group: &GroupId| {
+        let lookups = context.observed.lookups;
+        let needs_reserve = |group: &GroupId| {
             let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
             self.own.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
         };
@@ -225,24 +226,26 @@ impl FullDisks {
             .groups()
             .into_iter()
             .filter(|group| !is_directory(group.0));
-        tenants.partition(is_needed)
+        tenants.partition(needs_reserve)
     }
 
     /// Sends the notice after each change, and repeats it while space is lacking. A slow peer does not delay the others.
-    fn notify(&mut self, at: StepContext, actions: &mut Vec<Action>) {
+    fn notify(&mut self, context: StepContext, actions: &mut Vec<Action>) {
         self.sent
-            .retain(|_, (since, _)| at.now < *since + NOTICE_LIFETIME);
+            .retain(|_, (since, _)| context.now < *since + NOTICE_LIFETIME);
         let mut parts = None;
-        for &peer in &at.seen.connected {
-            let is_due = match self.sent.get(&peer) {
-                Some((since, notice)) => at.now >= *since + REPEAT_PERIOD || *notice != self.own,
-                None => self.own.reports_lack(),
+        for &peer in &context.observed.connected {
+            let must_send = match self.sent.get(&peer) {
+                Some((since, notice)) => {
+                    context.now >= *since + REPEAT_PERIOD || *notice != self.own
+                }
+                None => self.own.reports_shortage(),
             };
-            if !is_due || !self.sending.insert(peer) {
+            if !must_send || !self.sending.insert(peer) {
                 continue;
             }
-            if self.own.reports_lack() {
-                self.sent.insert(peer, (at.now, self.own.clone()));
+            if self.own.reports_shortage() {
+                self.sent.insert(peer, (context.now, self.own.clone()));
             } else {
                 self.sent.remove(&peer);
             }
@@ -253,7 +256,7 @@ impl FullDisks {
 }
 
 /// Returns the followers that are reachable and make progress.
-fn working(led: &LedGroup, progress: &Progress) -> impl Iterator<Item = NodeId> {
+fn working_followers(led: &LedGroup, progress: &Progress) -> impl Iterator<Item = NodeId> {
     let reached = led.followers.iter().filter(|follower| follower.is_reached);
     reached
         .map(|follower| follower.node)
@@ -261,7 +264,7 @@ fn working(led: &LedGroup, progress: &Progress) -> impl Iterator<Item = NodeId> 
 }
 
 /// Whether the `live` voters can commit, but not without the `full` ones. A group without any quorum has another error.
-pub(super) fn depends_on(
+pub(super) fn quorum_needs_full_voter(
     members: &Configuration,
     live: &BTreeSet<NodeId>,
     full: &BTreeSet<NodeId>,
@@ -305,7 +308,7 @@ mod tests {
                 witnesses: nodes(witnesses),
                 ..Configuration::default()
             };
-            let found = depends_on(&configuration, &nodes(live), &nodes(full));
+            let found = quorum_needs_full_voter(&configuration, &nodes(live), &nodes(full));
             assert_eq!(found, is_refused, "{case:?}");
         }
     }
@@ -316,8 +319,8 @@ mod tests {
         for (count, stride) in [
             (900, 1),
             (5000, 3),
-            (PART_GROUPS, 7),
-            (PART_GROUPS + 1, 2),
+            (MAX_GROUPS_PER_PART, 7),
+            (MAX_GROUPS_PER_PART + 1, 2),
             (0, 1),
         ] {
             let ids = (0..=u32::MAX).rev().step_by(stride).take(count);
@@ -327,7 +330,7 @@ mod tests {
             };
             for part in sent.parts().iter() {
                 assert!(part.encoded_len() <= 4 << 10, "{count} groups");
-                received.take_part(part);
+                received.merge_part(part);
             }
             assert_eq!(received, sent);
         }

@@ -22,48 +22,61 @@ pub(super) struct Followers {
     /// The replicas whose last test has failed.
     behind: BTreeSet<GroupId>,
     /// The earliest time of each replica's next test.
-    due: BTreeMap<GroupId, Duration>,
+    next_test_at: BTreeMap<GroupId, Duration>,
     in_flight: BTreeSet<GroupId>,
 }
 
 impl Followers {
     pub fn on_passed(&mut self, now: Duration, group: GroupId) {
         self.behind.remove(&group);
-        self.close(now, group);
+        self.finish_test(now, group);
     }
 
     pub fn on_failed(&mut self, now: Duration, group: GroupId) {
         self.behind.insert(group);
-        self.close(now, group);
+        self.finish_test(now, group);
     }
 
-    fn close(&mut self, now: Duration, group: GroupId) {
+    fn finish_test(&mut self, now: Duration, group: GroupId) {
         self.in_flight.remove(&group);
-        self.due.insert(group, now + TEST_INTERVAL);
+        self.next_test_at.insert(group, now + TEST_INTERVAL);
     }
 
     /// Starts the tests that are due, and returns the replicas that are behind.
-    pub fn step(&mut self, at: StepContext, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
+    pub fn step(&mut self, context: StepContext, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
         // `Standing::Current` means that the replica has caught up once since it started.
-        let follows = |group: &GroupId| {
-            let replica = at.seen.lookups.replica(*group);
+        let is_serving_follower = |group: &GroupId| {
+            let replica = context.observed.lookups.replica(*group);
             replica.standing == Standing::Current
                 && replica
                     .leader
-                    .is_some_and(|leader| leader != at.settings.node)
+                    .is_some_and(|leader| leader != context.settings.node)
         };
-        self.behind.retain(follows);
+        self.behind.retain(is_serving_follower);
         let mut suspects = self.behind.clone();
-        suspects.extend(at.seen.failing_calls.keys().copied().filter(follows));
-        self.due.retain(|group, _| suspects.contains(group));
+        suspects.extend(
+            context
+                .observed
+                .failing_calls
+                .keys()
+                .copied()
+                .filter(is_serving_follower),
+        );
+        self.next_test_at
+            .retain(|group, _| suspects.contains(group));
 
         // The replica that has waited longest comes first, so that replicas that stay behind do not starve the others.
-        let waiting: BTreeSet<_> = suspects
+        let testable: BTreeSet<_> = suspects
             .difference(&self.in_flight)
-            .map(|group| (self.due.get(group).copied().unwrap_or_default(), *group))
-            .filter(|(due, _)| *due <= at.now)
+            .map(|group| {
+                (
+                    self.next_test_at.get(group).copied().unwrap_or_default(),
+                    *group,
+                )
+            })
+            .filter(|(next_test_at, _)| *next_test_at <= context.now)
             .collect();
-        for (_, group) in waiting
+        for (_, group) in testable
             .into_iter()
             .take(MAX_IN_FLIGHT - self.in_flight.len())
         {

@@ -8,14 +8,14 @@ use std::time::Duration;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::admin::NodeCondition;
 
-use super::timing::Onsets;
+use super::timing::FirstSeenTimes;
 use super::{Condition, StepContext, Unready, Verdicts};
 use crate::list;
 
 /// The minimum time between two lines about one topic. The later line covers all changes in between.
 const SUMMARY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of groups that a line names.
-const MAX_NAMED: usize = 5;
+const MAX_NAMED_GROUPS: usize = 5;
 
 /// A change that is logged as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -113,33 +113,43 @@ impl Topic {
 pub(super) struct Journal {
     peers: BTreeMap<NodeId, PeerState>,
     /// The time since which each peer has been known.
-    known_peers: Onsets<NodeId>,
+    known_peers: FirstSeenTimes<NodeId>,
     /// The groups of each topic's last line, and the time of the next comparison.
     topics: BTreeMap<Topic, (BTreeSet<GroupId>, Duration)>,
 }
 
 impl Journal {
     /// Returns the changes to log. `last` has the verdicts (the health conclusions) of the previous step.
-    pub fn step(&mut self, at: StepContext, last: &Verdicts, verdicts: &Verdicts) -> Vec<Change> {
+    pub fn step(
+        &mut self,
+        context: StepContext,
+        last: &Verdicts,
+        verdicts: &Verdicts,
+    ) -> Vec<Change> {
         let mut changes = Vec::new();
         if last.condition() != verdicts.condition() {
             changes.push(Change::Condition(verdicts.condition()));
         }
-        self.compare_peers(at, verdicts, &mut changes);
-        self.compare_groups(at.now, verdicts, &mut changes);
-        let is_as_ready = match (last.unready, verdicts.unready) {
-            (Some(last), Some(present)) => last.is_like(present),
+        self.compare_peers(context, verdicts, &mut changes);
+        self.compare_groups(context.now, verdicts, &mut changes);
+        let has_same_readiness = match (last.unready, verdicts.unready) {
+            (Some(last), Some(present)) => last.is_same_kind(present),
             (last, present) => last == present,
         };
-        if !is_as_ready {
+        if !has_same_readiness {
             changes.push(Change::Readiness(verdicts.unready));
         }
         changes
     }
 
-    fn compare_peers(&mut self, at: StepContext, verdicts: &Verdicts, changes: &mut Vec<Change>) {
-        let peers = &at.seen.peers;
-        self.known_peers.update(at.now, peers.iter().copied());
+    fn compare_peers(
+        &mut self,
+        context: StepContext,
+        verdicts: &Verdicts,
+        changes: &mut Vec<Change>,
+    ) {
+        let peers = &context.observed.peers;
+        self.known_peers.update(context.now, peers.iter().copied());
         self.peers.retain(|peer, _| peers.contains(peer));
         for &peer in peers {
             let state = if verdicts.lossy_peers.contains(&peer) {
@@ -154,10 +164,10 @@ impl Journal {
                 PeerState::Reached
             };
             // A new peer is not logged as unreachable while its first connection is still being set up.
-            let is_first_dial = state == PeerState::Lost
+            let is_first_connection_pending = state == PeerState::Lost
                 && !self.peers.contains_key(&peer)
-                && self.known_peers.age(at.now, peer) <= at.settings.settling_time();
-            if !is_first_dial && self.peers.insert(peer, state) != Some(state) {
+                && self.known_peers.age(context.now, peer) <= context.settings.settling_time();
+            if !is_first_connection_pending && self.peers.insert(peer, state) != Some(state) {
                 changes.push(Change::Peer(peer, state));
             }
         }
@@ -165,13 +175,13 @@ impl Journal {
 
     fn compare_groups(&mut self, now: Duration, verdicts: &Verdicts, changes: &mut Vec<Change>) {
         for topic in Topic::ALL {
-            let (logged, due) = self.topics.entry(topic).or_default();
-            if now < *due {
+            let (logged, next_comparison_at) = self.topics.entry(topic).or_default();
+            if now < *next_comparison_at {
                 continue;
             }
             let groups = topic.groups(verdicts);
             if !groups.is_empty() || !logged.is_empty() {
-                *due = now + SUMMARY_PERIOD;
+                *next_comparison_at = now + SUMMARY_PERIOD;
             }
             if groups != *logged {
                 logged.clone_from(&groups);
@@ -221,8 +231,8 @@ impl fmt::Display for Change {
                 )
             }
             Self::Readiness(Some(unready)) => {
-                let page = unready.to_string();
-                let reason = page.lines().next().unwrap_or_default();
+                let body = unready.to_string();
+                let reason = body.lines().next().unwrap_or_default();
                 write!(f, "this node fails its readiness check: {reason}")
             }
             Self::Peer(peer, state) => {
@@ -239,8 +249,12 @@ impl fmt::Display for Change {
                 write!(f, "{}: none", topic.title())
             }
             Self::Groups(topic, groups) => {
-                let named: Vec<_> = groups.iter().take(MAX_NAMED).map(|group| group.0).collect();
-                let more = if groups.len() > MAX_NAMED {
+                let named: Vec<_> = groups
+                    .iter()
+                    .take(MAX_NAMED_GROUPS)
+                    .map(|group| group.0)
+                    .collect();
+                let more = if groups.len() > MAX_NAMED_GROUPS {
                     " and more"
                 } else {
                     ""

@@ -72,7 +72,7 @@ impl Leadership {
         can_move: impl FnOnce() -> bool,
     ) -> Vec<Shift> {
         if condition.takes_entries() {
-            return Vec::from_iter(self.while_healthy(now));
+            return Vec::from_iter(self.step_while_healthy(now));
         }
         let delay = self.delay();
         let mut shifts = Vec::new();
@@ -90,8 +90,8 @@ impl Leadership {
             Condition::Failed | Condition::Well | Condition::NearlyFull => false,
         };
         let has_new_target = !targets.is_subset(&outage.known_targets);
-        let is_due = now >= outage.next_search && outage.attempts.is_due(now);
-        if may_transfer && (has_new_target || is_due) {
+        let is_search_time = now >= outage.next_search && outage.attempts.is_due(now);
+        if may_transfer && (has_new_target || is_search_time) {
             outage.known_targets.extend(targets);
             outage.next_search = now + SEARCH_PERIOD;
             if can_move() {
@@ -108,7 +108,7 @@ impl Leadership {
         self.leads_again_at.get_or_insert(now);
     }
 
-    fn while_healthy(&mut self, now: Duration) -> Option<Shift> {
+    fn step_while_healthy(&mut self, now: Duration) -> Option<Shift> {
         if let Some(outage) = self.outage.take() {
             self.leads_again_at = Some(now + self.delay());
             if outage.has_transferred {

@@ -22,7 +22,7 @@ const RESPONSE_PADDING_BYTES: usize = 9500;
 /// A path is lossy after this many health checks have each failed right after a successful probe.
 const LOSSY_ROUNDS: u32 = 2;
 /// A peer counts as down, and not as lossy, after this many probes have failed in a row.
-const SILENT_PROBES: u32 = 3;
+const MAX_FAILED_PROBES: u32 = 3;
 
 /// The kind of request that is sent to a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -68,7 +68,7 @@ struct Peer {
     check: CheckKind,
     in_flight_since: Option<Duration>,
     /// The earliest time of the next request.
-    due: Duration,
+    next_request_at: Duration,
     /// The response to the last health check.
     response: Option<Response>,
     /// Set if a health check has failed, and none has succeeded since.
@@ -86,7 +86,7 @@ struct Failure {
 
 #[derive(Debug)]
 struct Response {
-    asked_at: Duration,
+    sent_at: Duration,
     /// `None` if the peer runs an older release.
     health: Option<PeerHealth>,
 }
@@ -101,24 +101,24 @@ impl Response {
 
 impl Peers {
     pub fn on_response(&mut self, now: Duration, node: NodeId, health: Option<PeerHealth>) {
-        let (peer, asked_at) = self.finish_request(node);
+        let (peer, sent_at) = self.finish_request(node);
         match peer.check {
             CheckKind::Health => {
                 *peer = Peer {
-                    due: peer.due,
-                    response: Some(Response { asked_at, health }),
+                    next_request_at: peer.next_request_at,
+                    response: Some(Response { sent_at, health }),
                     ..Peer::default()
                 };
             }
             // The peer responds to small requests, so a full health check follows at once.
             CheckKind::Probe => {
                 peer.check = CheckKind::Health;
-                peer.due = now;
+                peer.next_request_at = now;
             }
         }
     }
 
-    pub fn on_silence(&mut self, node: NodeId) {
+    pub fn on_no_response(&mut self, node: NodeId) {
         let (peer, _) = self.finish_request(node);
         match (&mut peer.failure, peer.check) {
             (None, _) => peer.failure = Some(Failure::default()),
@@ -128,7 +128,7 @@ impl Peers {
             }
             (Some(failure), CheckKind::Probe) => {
                 failure.failed_probes = failure.failed_probes.saturating_add(1);
-                if failure.failed_probes >= SILENT_PROBES {
+                if failure.failed_probes >= MAX_FAILED_PROBES {
                     failure.rounds = 0;
                 }
             }
@@ -143,53 +143,58 @@ impl Peers {
             .0
             .get_mut(&node)
             .expect("a peer stays while its request is in flight");
-        let asked_at = peer
+        let sent_at = peer
             .in_flight_since
             .take()
             .expect("a request has one outcome");
-        (peer, asked_at)
+        (peer, sent_at)
     }
 
     /// Checks all nodes that share a group with this one, and the nodes to which it would forward calls.
-    pub fn ask_all(&mut self, at: StepContext, actions: &mut Vec<Action>) {
-        let all = &at.seen.peers | &at.seen.lookups.recorded_nodes();
-        self.ask(at.now, &all, actions);
+    pub fn check_all(&mut self, context: StepContext, actions: &mut Vec<Action>) {
+        let all = &context.observed.peers | &context.observed.lookups.recorded_nodes();
+        self.send_requests(context.now, &all, actions);
     }
 
     /// Checks the connected `suspects` (the nodes with a voter that makes no progress), and each peer whose path may be lossy.
     ///
     /// Such a path is still checked after the trouble that exposed it has ended. Otherwise: 1. an unready node gets no calls;
     /// 2. no call fails; 3. the node becomes ready again.
-    pub fn ask_suspects(
+    pub fn check_suspects(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         suspects: &BTreeSet<NodeId>,
         actions: &mut Vec<Action>,
     ) {
-        let mut wanted = suspects & &at.seen.connected;
-        wanted.extend(self.with(|peer| {
+        let mut wanted = suspects & &context.observed.connected;
+        wanted.extend(self.select_peers(|peer| {
             peer.failure
-                .is_some_and(|it| it.failed_probes < SILENT_PROBES)
+                .is_some_and(|it| it.failed_probes < MAX_FAILED_PROBES)
         }));
         if !self.lossy().is_empty() {
             // One working path to a peer with a leader shows that this node is not isolated.
             let Some((working, _)) = self.responses().find(|(_, it)| it.may_know_leader()) else {
-                return self.ask_all(at, actions);
+                return self.check_all(context, actions);
             };
             wanted.insert(working);
         }
-        self.ask(at.now, &wanted, actions);
+        self.send_requests(context.now, &wanted, actions);
     }
 
     /// Sends a request to each `wanted` peer whose interval has passed, and drops the state of the other peers.
-    fn ask(&mut self, now: Duration, wanted: &BTreeSet<NodeId>, actions: &mut Vec<Action>) {
+    fn send_requests(
+        &mut self,
+        now: Duration,
+        wanted: &BTreeSet<NodeId>,
+        actions: &mut Vec<Action>,
+    ) {
         self.0
             .retain(|node, peer| wanted.contains(node) || peer.in_flight_since.is_some());
         for &node in wanted {
             let peer = self.0.entry(node).or_default();
-            if peer.in_flight_since.is_none() && now >= peer.due {
+            if peer.in_flight_since.is_none() && now >= peer.next_request_at {
                 peer.in_flight_since = Some(now);
-                peer.due = now + CHECK_INTERVAL;
+                peer.next_request_at = now + CHECK_INTERVAL;
                 actions.push(Action::Ask(node, peer.check));
             }
         }
@@ -199,7 +204,7 @@ impl Peers {
     pub fn healthy(&self) -> BTreeSet<NodeId> {
         let is_healthy =
             |response: &Response| response.health.as_ref().is_none_or(|it| !it.is_sick);
-        self.with(|peer| peer.response.as_ref().is_some_and(is_healthy))
+        self.select_peers(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
     /// Whether a peer reports an unhealthy disk, or has not been checked yet.
@@ -209,7 +214,7 @@ impl Peers {
     }
 
     pub fn lossy(&self) -> BTreeSet<NodeId> {
-        self.with(|peer| peer.failure.is_some_and(|it| it.rounds >= LOSSY_ROUNDS))
+        self.select_peers(|peer| peer.failure.is_some_and(|it| it.rounds >= LOSSY_ROUNDS))
     }
 
     /// Whether this node and the responding peers are a minority, in which no peer knows a leader.
@@ -221,9 +226,9 @@ impl Peers {
     }
 
     /// Whether another member has reported a leader of the group, in response to a check that was sent at or after `at`.
-    pub fn know_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
+    pub fn any_knows_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
         self.responses()
-            .filter(|(node, response)| members.contains(*node) && response.asked_at >= at)
+            .filter(|(node, response)| members.contains(*node) && response.sent_at >= at)
             .filter_map(|(_, response)| response.health.as_ref())
             .any(|health| health.knows_leader && health.leaderless.binary_search(&group.0).is_err())
     }
@@ -234,7 +239,7 @@ impl Peers {
             .filter_map(|(node, peer)| Some((*node, peer.response.as_ref()?)))
     }
 
-    fn with(&self, is_wanted: impl Fn(&Peer) -> bool) -> BTreeSet<NodeId> {
+    fn select_peers(&self, is_wanted: impl Fn(&Peer) -> bool) -> BTreeSet<NodeId> {
         let found = self.0.iter().filter(|(_, peer)| is_wanted(peer));
         found.map(|(node, _)| *node).collect()
     }
@@ -249,7 +254,7 @@ mod tests {
     fn asked(kinds: &str) -> Peers {
         let mut peers = Peers::default();
         let nodes = (2..9).filter_map(NodeId::new).take(kinds.len()).collect();
-        peers.ask(Duration::ZERO, &nodes, &mut Vec::new());
+        peers.send_requests(Duration::ZERO, &nodes, &mut Vec::new());
         for (node, kind) in nodes.into_iter().zip(kinds.chars()) {
             let health = (kind != '?').then(|| PeerHealth {
                 is_sick: false,
@@ -257,7 +262,7 @@ mod tests {
                 leaderless: if kind == 'L' { vec![3] } else { vec![3, 7] },
             });
             match kind {
-                '.' => peers.on_silence(node),
+                '.' => peers.on_no_response(node),
                 _ => peers.on_response(Duration::ZERO, node, health),
             }
         }
@@ -276,7 +281,8 @@ mod tests {
             ("o-L", 0, false),
             ("?", 0, false),
         ] {
-            let found = asked(kinds).know_leader(GroupId(7), &members, Duration::from_secs(age));
+            let found =
+                asked(kinds).any_knows_leader(GroupId(7), &members, Duration::from_secs(age));
             assert_eq!(found, want, "{kinds}");
         }
     }
@@ -312,10 +318,10 @@ mod tests {
             let (mut peers, mut now) = (Peers::default(), Duration::ZERO);
             for outcome in outcomes.chars() {
                 now += CHECK_INTERVAL;
-                peers.ask(now, &[node].into(), &mut Vec::new());
+                peers.send_requests(now, &[node].into(), &mut Vec::new());
                 match outcome {
                     '+' => peers.on_response(now, node, None),
-                    _ => peers.on_silence(node),
+                    _ => peers.on_no_response(node),
                 }
             }
             assert_eq!(peers.lossy().contains(&node), want, "{outcomes}");

@@ -28,7 +28,7 @@ const STALL_TIME: Duration = Duration::from_secs(10);
 /// A voter also stands still if it has lacked an uncommitted entry for this long. Otherwise: 1. one follower hangs; 2. the other
 /// has a full disk and rejects the group's entries, because the quorum seems not to need it; 3. nothing commits, so neither
 /// follower ever lacks a committed entry.
-const UNCOMMITTED_TIME: Duration = Duration::from_secs(3);
+const UNCOMMITTED_GRACE_TIME: Duration = Duration::from_secs(3);
 
 /// The led groups that a visit covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,24 +69,24 @@ struct Lag {
 impl Progress {
     /// Compares the progress of these groups with that of the previous visit.
     pub fn on_visit(&mut self, now: Duration, groups: &[LedGroup]) {
-        let before = std::mem::replace(&mut self.lagging, lags(now, groups));
+        let previous_lags = std::mem::replace(&mut self.lagging, lagging_voters(now, groups));
         self.suspects.clear();
         self.catching_up.retain(|_, at| now < *at + STALL_TIME);
-        for (node, earlier) in before {
-            for (group, was) in earlier {
+        for (node, previous_by_group) in previous_lags {
+            for (group, previous) in previous_by_group {
                 match self
                     .lagging
                     .get_mut(&node)
                     .and_then(|lags| lags.get_mut(&group))
                 {
-                    Some(lag) if lag.matched == was.matched => {
-                        lag.since = was.since;
+                    Some(lag) if lag.matched == previous.matched => {
+                        lag.since = previous.since;
                         self.suspects.insert(node);
                     }
                     // A busy group always lags by its newest entries. Progress on only those does not count as catching up.
                     lag => {
-                        let is_behind = lag.is_some_and(|lag| lag.matched < was.commit);
-                        if is_behind || was.since < self.visited_at {
+                        let is_behind = lag.is_some_and(|lag| lag.matched < previous.commit);
+                        if is_behind || previous.since < self.visited_at {
                             self.catching_up.insert(node, now);
                         }
                     }
@@ -107,7 +107,7 @@ impl Progress {
             let grace = if lag.matched < lag.commit {
                 Duration::ZERO
             } else {
-                UNCOMMITTED_TIME
+                UNCOMMITTED_GRACE_TIME
             };
             lag.since + grace < self.visited_at
         })
@@ -116,20 +116,20 @@ impl Progress {
     /// Adds the stalled voters to the verdicts, and requests the next visit when its time has come.
     pub fn step(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         peers: &Peers,
         verdicts: &mut Verdicts,
         actions: &mut Vec<Action>,
     ) {
         for &node in &self.suspects {
-            let stalled = self.stalled_at(node, peers, verdicts);
+            let stalled = self.stalled_groups_of(node, peers, verdicts);
             if !stalled.is_empty() {
                 verdicts.stalled_voters.insert(node, stalled);
             }
         }
-        if self.logged_entries != at.seen.logged_entries {
-            self.logged_entries = at.seen.logged_entries;
-            self.logged_at = Some(at.now);
+        if self.logged_entries != context.observed.logged_entries {
+            self.logged_entries = context.observed.logged_entries;
+            self.logged_at = Some(context.now);
         }
         // An entry commits some time after it is logged, so one visit must come a whole period later.
         let has_new_entries = self
@@ -142,20 +142,25 @@ impl Progress {
         } else {
             return;
         };
-        if !self.is_visiting && at.now >= self.visited_at + period {
+        if !self.is_visiting && context.now >= self.visited_at + period {
             self.is_visiting = true;
             actions.push(Action::Visit(scope));
         }
     }
 
-    fn stalled_at(&self, node: NodeId, peers: &Peers, verdicts: &Verdicts) -> BTreeSet<GroupId> {
+    fn stalled_groups_of(
+        &self,
+        node: NodeId,
+        peers: &Peers,
+        verdicts: &Verdicts,
+    ) -> BTreeSet<GroupId> {
         let is_lossy = verdicts.lossy_peers.contains(&node);
-        let is_explained = verdicts.disk.is_sick()
+        let has_harmless_cause = verdicts.disk.is_sick()
             || !verdicts.reached.contains(&node)
             || peers.may_be_unhealthy(node)
             || verdicts.full_nodes.contains(&node)
             || self.catching_up.contains_key(&node);
-        if is_explained && !is_lossy {
+        if has_harmless_cause && !is_lossy {
             return BTreeSet::new();
         }
         self.lagging[&node]
@@ -169,7 +174,7 @@ impl Progress {
     }
 }
 
-fn lags(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId, Lag>> {
+fn lagging_voters(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId, Lag>> {
     let mut lags = BTreeMap::<_, BTreeMap<_, _>>::new();
     for led in groups {
         let is_voter =

@@ -16,13 +16,13 @@ use std::time::Duration;
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 
-use super::timing::Onsets;
+use super::timing::FirstSeenTimes;
 use super::{Action, Admission, Enrolment, FreeSpace, Replica, Standing, StepContext, Verdicts};
 use crate::internal::leading::two_histories;
 use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
-const STARTING_TIME: Duration = Duration::from_secs(120);
+const STARTUP_GRACE_TIME: Duration = Duration::from_secs(120);
 /// How long the event `member_ready` waits for a first response from the group. It exceeds the transport's interval between two
 /// dials.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,46 +53,52 @@ pub(super) struct Readiness {
     /// Whether the seat's check has passed for good.
     is_healed: bool,
     /// The time since which each replica has waited for its admission.
-    unadmitted: Onsets<GroupId>,
+    unadmitted: FirstSeenTimes<GroupId>,
 }
 
 impl Readiness {
     /// Returns the most serious reason why the node is not ready, or `None` if it is ready.
     pub fn step(
         &mut self,
-        at: StepContext,
+        context: StepContext,
         verdicts: &Verdicts,
         actions: &mut Vec<Action>,
     ) -> Option<Unready> {
-        self.unadmitted
-            .update(at.now, at.seen.unsettled.unadmitted.keys().copied());
-        actions.extend(self.announce_leaderless(at));
-        self.track_startup(at, verdicts);
-        let unhealed = self.check_seat(at).err();
+        self.unadmitted.update(
+            context.now,
+            context.observed.unsettled.unadmitted.keys().copied(),
+        );
+        actions.extend(self.announce_leaderless(context));
+        self.track_startup(context, verdicts);
+        let unhealed = self.check_seat(context).err();
         let is_behind = self.started_at.is_none() || !self.behind.is_empty();
         verdicts
             .uselessness()
             .map(Unready::Unusable)
             .or(unhealed.map(Unready::Unhealed))
-            .or_else(|| worst_withdrawal(at))
-            .or(at
-                .seen
+            .or_else(|| worst_withdrawal(context))
+            .or(context
+                .observed
                 .has_conflicting_records
                 .then_some(Unready::ConflictingRecords))
             .or(is_behind.then_some(Unready::CatchingUp))
-            .or_else(|| self.awaited_admission(at).map(Unready::NotAdmitted))
+            .or_else(|| {
+                self.group_awaiting_admission(context)
+                    .map(Unready::NotAdmitted)
+            })
     }
 
     fn is_starting(&self, now: Duration) -> bool {
-        self.started_at.is_none_or(|at| now < at + STARTING_TIME)
+        self.started_at
+            .is_none_or(|at| now < at + STARTUP_GRACE_TIME)
     }
 
-    fn check_seat(&mut self, at: StepContext) -> Result<(), Unhealed> {
+    fn check_seat(&mut self, context: StepContext) -> Result<(), Unhealed> {
         if !self.is_healed {
-            at.seen.lookups.check_seat()?;
+            context.observed.lookups.check_seat()?;
             // The result is final only with a current copy of the records. The copy on an earlier disk lacks the seat's later
             // ids.
-            self.is_healed = at.seen.enrolment == Enrolment::Confirmed;
+            self.is_healed = context.observed.enrolment == Enrolment::Confirmed;
         }
         Ok(())
     }
@@ -101,30 +107,31 @@ impl Readiness {
     ///
     /// The wait is abandoned if they cannot catch up. Otherwise one group without a quorum, or disks that are all full, would
     /// keep all nodes from serving their other clients.
-    fn track_startup(&mut self, at: StepContext, verdicts: &Verdicts) {
-        let lookups = at.seen.lookups;
-        if self.started_at.is_none() && at.seen.has_started {
-            self.started_at = Some(at.now);
+    fn track_startup(&mut self, context: StepContext, verdicts: &Verdicts) {
+        let lookups = context.observed.lookups;
+        if self.started_at.is_none() && context.observed.has_started {
+            self.started_at = Some(context.now);
             self.behind = lookups.groups();
         }
-        let follows = |replica: Replica| {
+        let has_remote_leader = |replica: Replica| {
             replica
                 .leader
-                .is_some_and(|leader| leader != at.settings.node)
+                .is_some_and(|leader| leader != context.settings.node)
         };
         self.behind.retain(|group| {
             let replica = lookups.replica(*group);
-            let has_space = at.seen.disk.free_space == FreeSpace::Puts;
-            if is_behind(replica) && follows(replica) && has_space {
-                self.could_catch_up_at = at.now;
+            let has_space = context.observed.disk.free_space == FreeSpace::Puts;
+            if is_behind(replica) && has_remote_leader(replica) && has_space {
+                self.could_catch_up_at = context.now;
             }
             is_behind(replica)
         });
-        let cannot_catch_up = at.now > self.could_catch_up_at + at.settings.settling_time();
+        let cannot_catch_up =
+            context.now > self.could_catch_up_at + context.settings.settling_time();
         if !self.behind.is_empty()
-            && !self.is_starting(at.now)
+            && !self.is_starting(context.now)
             && cannot_catch_up
-            && can_serve(at, verdicts)
+            && can_serve(context, verdicts)
         {
             self.behind.clear();
         }
@@ -132,32 +139,33 @@ impl Readiness {
 
     /// Returns a group whose leader must admit its replica before this node is ready. A new group does not count at first,
     /// because it must not take a serving node out of its load balancer.
-    fn awaited_admission(&self, at: StepContext) -> Option<GroupId> {
-        if at.seen.enrolment != Enrolment::None {
+    fn group_awaiting_admission(&self, context: StepContext) -> Option<GroupId> {
+        if context.observed.enrolment != Enrolment::None {
             // The enrolment proves that the node has the disk that its peers know.
             return None;
         }
-        let unsettled = &at.seen.unsettled;
-        let awaited = unsettled.unadmitted.iter().find(|(group, admission)| {
-            let is_overdue = self.unadmitted.age(at.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
+        let unsettled = &context.observed.unsettled;
+        let blocking = unsettled.unadmitted.iter().find(|(group, admission)| {
+            let is_overdue = self.unadmitted.age(context.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
             // A withheld replica has not been announced to watchers as ready yet.
             let is_withheld = **admission == Admission::Withheld;
-            !unsettled.has_admitted || (is_withheld && (self.is_starting(at.now) || is_overdue))
+            !unsettled.has_admitted
+                || (is_withheld && (self.is_starting(context.now) || is_overdue))
         });
-        awaited.map(|(group, _)| *group)
+        blocking.map(|(group, _)| *group)
     }
 
     /// Announces the replicas that have waited too long for a leader. A controller may wait for the `member_ready` of one initial
     /// member before it bootstraps the next.
-    fn announce_leaderless(&self, at: StepContext) -> Option<Action> {
+    fn announce_leaderless(&self, context: StepContext) -> Option<Action> {
         let leaderless: Vec<_> = self
             .unadmitted
-            .older_than(at.now, FIRST_CONTACT_TIMEOUT)
+            .older_than(context.now, FIRST_CONTACT_TIMEOUT)
             .map(|(group, _)| group)
-            .filter(|group| at.seen.unsettled.unadmitted[group] == Admission::Withheld)
-            .filter(|group| at.seen.lookups.replica(*group).leader.is_none())
+            .filter(|group| context.observed.unsettled.unadmitted[group] == Admission::Withheld)
+            .filter(|group| context.observed.lookups.replica(*group).leader.is_none())
             .collect();
-        let may_announce = at.seen.has_started && !at.seen.is_shut_out;
+        let may_announce = context.observed.has_started && !context.observed.is_shut_out;
         (may_announce && !leaderless.is_empty()).then_some(Action::Announce(leaderless))
     }
 }
@@ -171,20 +179,21 @@ fn is_behind(replica: Replica) -> bool {
 }
 
 /// Whether the node can forward calls, or has a replica in service.
-fn can_serve(at: StepContext, verdicts: &Verdicts) -> bool {
+fn can_serve(context: StepContext, verdicts: &Verdicts) -> bool {
     let serves = |group| {
-        let replica = at.seen.lookups.replica(group);
+        let replica = context.observed.lookups.replica(group);
         !is_behind(replica)
             && replica
                 .leader
                 .is_some_and(|leader| verdicts.reached.contains(&leader))
     };
-    at.seen.enrolment == Enrolment::Confirmed || at.seen.lookups.groups().into_iter().any(serves)
+    context.observed.enrolment == Enrolment::Confirmed
+        || context.observed.lookups.groups().into_iter().any(serves)
 }
 
 /// Returns the most serious reason for which replicas are withdrawn from service, if any are.
-fn worst_withdrawal(at: StepContext) -> Option<Unready> {
-    let withdrawn = &at.seen.unsettled.withdrawn;
+fn worst_withdrawal(context: StepContext) -> Option<Unready> {
+    let withdrawn = &context.observed.unsettled.withdrawn;
     let (group, worst) = withdrawn
         .iter()
         .min_by_key(|(_, withdrawal)| **withdrawal)?;
@@ -194,7 +203,7 @@ fn worst_withdrawal(at: StepContext) -> Option<Unready> {
 
 impl Unready {
     /// Whether two reasons differ at most in the groups that they name.
-    pub(super) fn is_like(self, other: Self) -> bool {
+    pub(super) fn is_same_kind(self, other: Self) -> bool {
         match (self, other) {
             (Self::Withdrawn(one, ..), Self::Withdrawn(other, ..)) => one == other,
             (Self::NotAdmitted(_), Self::NotAdmitted(_))
@@ -211,15 +220,18 @@ impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match *self {
             Self::Unusable(reason) => f.write_str(reason),
-            Self::Unhealed(unhealed) => f.write_str(&explain(unhealed)),
+            Self::Unhealed(unhealed) => f.write_str(&unhealed_text(unhealed)),
             Self::Withdrawn(withdrawal, group, count) => {
-                let word = match withdrawal {
+                let status_code = match withdrawal {
                     Withdrawal::Conflict => "CONFLICT",
                     Withdrawal::Kept => "EXPORTING",
                     Withdrawal::RolledBack | Withdrawal::Uncounted => "REJOINING",
                 };
                 let (cause, remedy) = (withdrawal.cause(), withdrawal.remedy());
-                writeln!(f, "{word}: group {group} (1 of {count}): {cause}\n{remedy}")
+                writeln!(
+                    f,
+                    "{status_code}: group {group} (1 of {count}): {cause}\n{remedy}"
+                )
             }
             Self::ConflictingRecords => writeln!(f, "CONFLICT: {}", two_histories().message()),
             Self::CatchingUp => f.write_str("CATCHING_UP"),
@@ -232,7 +244,7 @@ impl fmt::Display for Unready {
     }
 }
 
-fn explain(unhealed: Unhealed) -> String {
+fn unhealed_text(unhealed: Unhealed) -> String {
     match unhealed {
         Unhealed::Unenrolled => {
             "NOT_ENROLLED: this seat has no records of a directory yet\n".to_owned()

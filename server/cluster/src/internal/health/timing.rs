@@ -8,20 +8,20 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The time since which each key has been observed without a gap.
 #[derive(Debug)]
-pub(super) struct Onsets<K>(BTreeMap<K, Duration>);
+pub(super) struct FirstSeenTimes<K>(BTreeMap<K, Duration>);
 
-impl<K> Default for Onsets<K> {
+impl<K> Default for FirstSeenTimes<K> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<K: Copy + Ord> Onsets<K> {
+impl<K: Copy + Ord> FirstSeenTimes<K> {
     /// Starts the time of each new key at `now`, and drops the keys that are missing from `keys`.
     pub fn update(&mut self, now: Duration, keys: impl Iterator<Item = K> + Clone) {
         if !keys.clone().eq(self.0.keys().copied()) {
-            let onset = |key| (key, self.0.get(&key).copied().unwrap_or(now));
-            self.0 = keys.map(onset).collect();
+            let first_seen = |key| (key, self.0.get(&key).copied().unwrap_or(now));
+            self.0 = keys.map(first_seen).collect();
         }
     }
 
@@ -41,18 +41,18 @@ impl<K: Copy + Ord> Onsets<K> {
 /// A pause that doubles with each attempt.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
-    due: Duration,
+    next_attempt_at: Duration,
     pause: Duration,
 }
 
 impl Backoff {
     pub fn is_due(&self, now: Duration) -> bool {
-        now >= self.due
+        now >= self.next_attempt_at
     }
 
     /// Records an attempt, and doubles the pause before the next one. The pause is at least `first_pause`.
     pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
         self.pause = (2 * self.pause).max(first_pause).min(MAX_BACKOFF);
-        self.due = now + self.pause;
+        self.next_attempt_at = now + self.pause;
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, NodeId};
 
-use super::disk_space::depends_on;
+use super::disk_space::quorum_needs_full_voter;
 use super::{Condition, Disk, Replica, Standing, Unready};
 use crate::internal::route::Fitness;
 
@@ -121,14 +121,14 @@ impl Verdicts {
     /// Returns the condition that the planner and the leadership rules use. A node whose paths all drop large packets counts as
     /// failed, because it serves nothing although its heartbeats arrive.
     pub fn condition_as_member(&self) -> Condition {
-        if self.is_behind_lossy_paths() {
+        if self.is_isolated_by_lossy_paths() {
             Condition::Failed
         } else {
             self.condition()
         }
     }
 
-    fn is_behind_lossy_paths(&self) -> bool {
+    fn is_isolated_by_lossy_paths(&self) -> bool {
         self.is_isolated && !self.lossy_peers.is_empty()
     }
 
@@ -139,7 +139,7 @@ impl Verdicts {
             Some("FAILED")
         } else if self.condition() == Condition::Stuck && !self.healthy_peers.is_empty() {
             Some("STUCK")
-        } else if self.is_behind_lossy_paths() {
+        } else if self.is_isolated_by_lossy_paths() {
             Some(
                 "ISOLATED: only small messages pass between this node and its peers: check the network's MTU",
             )
@@ -169,15 +169,15 @@ impl Verdicts {
     ) -> bool {
         !self.full_nodes.is_empty()
             && replica().is_some_and(|(members, leader)| {
-                let named = leader.and_then(|leader| self.reported_full.get(&leader));
-                named.is_some_and(|groups| groups.contains(&group))
-                    || depends_on(&members, &self.reached, &self.full_nodes)
+                let reported_by_leader = leader.and_then(|leader| self.reported_full.get(&leader));
+                reported_by_leader.is_some_and(|groups| groups.contains(&group))
+                    || quorum_needs_full_voter(&members, &self.reached, &self.full_nodes)
             })
     }
 
     /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
-        let wait = match (replica.standing, replica.leader) {
+        let replica_obstacle = match (replica.standing, replica.leader) {
             (Standing::Absent | Standing::Witness | Standing::NoState, _) => {
                 return Some(Obstacle::NoState);
             }
@@ -201,10 +201,10 @@ impl Verdicts {
             Condition::Failed => Some(Obstacle::NoState),
             Condition::Stuck => Some(Obstacle::Stuck),
             Condition::Full => Some(Obstacle::DiskFull),
-            Condition::NearlyFull if wait == Some(Obstacle::CutOff) => wait,
+            Condition::NearlyFull if replica_obstacle == Some(Obstacle::CutOff) => replica_obstacle,
             Condition::NearlyFull if self.declined.contains(&group) => Some(Obstacle::DiskFull),
             Condition::NearlyFull => Some(Obstacle::NearlyFull),
-            Condition::Well => wait,
+            Condition::Well => replica_obstacle,
         }
     }
 
@@ -240,8 +240,8 @@ impl Verdicts {
 
     /// Returns what happens to the open streams of the local replica.
     pub fn streams(&self, group: GroupId, replica: Replica) -> Streams {
-        let follows = replica.leader.is_some_and(|leader| leader != self.node);
-        let has_better_member = follows && !self.healthy_peers.is_empty();
+        let has_remote_leader = replica.leader.is_some_and(|leader| leader != self.node);
+        let has_better_member = has_remote_leader && !self.healthy_peers.is_empty();
         match self.obstacle(group, replica) {
             None | Some(Obstacle::NearlyFull | Obstacle::Behind | Obstacle::Leaderless) => {
                 Streams::Stay
