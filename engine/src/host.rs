@@ -511,7 +511,7 @@ impl<M: StateMachine> Inner<M> {
         }
         // A join request that would replace a member is dropped until the transport knows that this member's process is gone.
         effects.send.retain(|envelope| {
-            let displaced = shard.displaced_by(envelope);
+            let displaced = shard.address_to_check_for_twin(envelope);
             displaced.is_none_or(|(address, is_join_requested)| {
                 transport.may_displace(address, is_join_requested)
             })

@@ -40,7 +40,7 @@ impl<M: StateMachine> Start<'_, M> {
             let machine = Arc::clone(self.machine);
             let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
-                .with_upkeep(move |command| command_classifier.is_upkeep(command))
+                .with_no_client_data_predicate(move |command| command_classifier.is_upkeep(command))
                 .with_uncounted(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(peer_budget))
@@ -165,7 +165,9 @@ pub fn load<M: StateMachine>(
     let described_index = description.membership.index;
     let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);
     if let Some(Snapshot { membership, .. }) = newer {
-        description.membership.renew(*membership.clone());
+        description
+            .membership
+            .replace_keeping_history(*membership.clone());
     }
     let is_renewed = newer.is_some();
     Ok(Loaded {

@@ -72,7 +72,7 @@ impl Membership {
     }
 
     /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
-    pub(crate) fn renew(&mut self, mut newer: Self) {
+    pub(crate) fn replace_keeping_history(&mut self, mut newer: Self) {
         newer.formats.history_summary = std::mem::take(&mut self.formats.history_summary);
         *self = newer;
     }

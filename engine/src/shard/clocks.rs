@@ -232,7 +232,7 @@ impl<P, R> Shard<P, R> {
         for (_, node) in ready.collect::<Vec<_>>() {
             for (_, replica) in groups
                 .iter_mut()
-                .filter(|(_, replica)| replica.raft.misses(node))
+                .filter(|(_, replica)| replica.raft.is_peer_disconnected(node))
             {
                 replica.pass_skipped_ticks(turn.ticks);
                 replica.raft.on_peer_up(node);

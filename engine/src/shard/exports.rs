@@ -155,7 +155,7 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// Sets the predicate for "upkeep" commands, which hold no client data. A replica with only such commands may be deleted in
     /// favour of a rival's history.
-    pub(crate) fn with_upkeep(
+    pub(crate) fn with_no_client_data_predicate(
         mut self,
         has_no_client_data: impl Fn(&Bytes) -> bool + Send + Sync + 'static,
     ) -> Self {

@@ -259,7 +259,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        membership.forget_account(); // drops the log history that another replica has attached
+        membership.drop_history_summary(); // drops the log history that another replica has attached
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,

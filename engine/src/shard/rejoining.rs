@@ -100,7 +100,8 @@ impl<P, R> Replica<P, R> {
         }
         self.step(turn, Input::Message(request));
         // Record the new incarnation, if this leader is now replacing the former one.
-        turn.accepted_incarnations.extend(self.raft.successor());
+        turn.accepted_incarnations
+            .extend(self.raft.replacing_incarnation());
     }
 
     /// Asks to join with this role and address. If a rejoin is in progress, it continues with them.
@@ -177,7 +178,10 @@ impl<P, R> Shard<P, R> {
 
     /// Checks whether this outgoing message asks to replace this node's former incarnation. If so, returns the address to check for
     /// a twin, and whether a `Join` call is waiting.
-    pub(crate) fn displaced_by(&self, envelope: &Envelope) -> Option<(&PeerAddress, bool)> {
+    pub(crate) fn address_to_check_for_twin(
+        &self,
+        envelope: &Envelope,
+    ) -> Option<(&PeerAddress, bool)> {
         if !matches!(envelope.message, Message::Join(_)) {
             return None;
         }

@@ -222,7 +222,7 @@ impl<P, R> Replica<P, R> {
         let mut effects = self.take_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
-        let has_description_changed = self.raft.take_unsaved();
+        let has_description_changed = self.raft.take_description_changed();
         let meta = has_description_changed
             .then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
         if let Some((number, mut write)) = effects.write.take() {

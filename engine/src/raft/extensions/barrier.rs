@@ -90,7 +90,7 @@ impl Membership {
 
     /// Drops a history summary that another replica has attached. A new replica would mistake its commit index for a stored
     /// barrier.
-    pub(crate) fn forget_account(&mut self) {
+    pub(crate) fn drop_history_summary(&mut self) {
         self.take_history_summary();
     }
 }

@@ -152,7 +152,7 @@ impl Group {
     }
 
     /// Returns whether the replica's description must be stored with the next write, and clears that flag.
-    pub(crate) fn take_unsaved(&mut self) -> bool {
+    pub(crate) fn take_description_changed(&mut self) -> bool {
         std::mem::take(&mut self.history.is_unsaved)
     }
 

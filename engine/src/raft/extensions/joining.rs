@@ -441,7 +441,7 @@ impl Group {
     }
 
     /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation.
-    pub(crate) fn successor(&self) -> Option<(NodeId, u64)> {
+    pub(crate) fn replacing_incarnation(&self) -> Option<(NodeId, u64)> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };

@@ -169,7 +169,7 @@ impl Group {
     }
 
     /// Whether this leader considers the node absent.
-    pub(crate) fn misses(&self, node: NodeId) -> bool {
+    pub(crate) fn is_peer_disconnected(&self, node: NodeId) -> bool {
         self.progress()
             .any(|(id, peer)| id == node && peer.is_disconnected())
     }

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 
 use super::former_ids;
 use super::group_restore::{all_groups, directory_id, restored_record, revision_gap, send};
-use super::source::{Fallback, Location, Source, TOGETHER};
+use super::source::{Fallback, Location, MAX_CONCURRENT_GROUPS, Source};
 use crate::plan::Point;
 use crate::point::Choice;
 use crate::tenants::{Tenants, is_live, is_served, tenant_of};
@@ -26,7 +26,7 @@ use crate::time::Time;
 /// The command's name, for error messages.
 pub const WHAT: &str = "cluster restore";
 /// The maximum number of groups in progress. Most of them only wait for their voters.
-const MAX_IN_PROGRESS: usize = 3 * TOGETHER;
+const MAX_IN_PROGRESS: usize = 3 * MAX_CONCURRENT_GROUPS;
 /// The number of nodes at which the import of one tenant is tried.
 const ATTEMPTS: usize = 3;
 
@@ -107,7 +107,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
         target_directory_id,
         existing_groups,
         later_clusters,
-        transfers: Semaphore::new(TOGETHER),
+        transfers: Semaphore::new(MAX_CONCURRENT_GROUPS),
     })
 }
 

@@ -23,7 +23,7 @@ use crate::tenants::{Tenants, is_backed_up, is_live, tenant_of};
 use crate::time::Time;
 
 /// The number of groups that a command reads concurrently.
-pub const TOGETHER: usize = 8;
+pub const MAX_CONCURRENT_GROUPS: usize = 8;
 const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 
 /// A callback that prints a progress line or a warning.

@@ -8,7 +8,7 @@ use futures_util::{Stream, StreamExt, stream};
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_server_client::{Error, GroupRef};
 
-use super::source::{Source, TOGETHER};
+use super::source::{MAX_CONCURRENT_GROUPS, Source};
 use crate::Error::{Missing, NoBase, Stale};
 use crate::archive::RECORDS_COPIES;
 use crate::restore::{Extent, Verdict};
@@ -79,7 +79,7 @@ impl<'a> Verification<'a> {
         }
         let mut reads = stream::iter(copies.to_vec())
             .map(|copy| source.work(move |tenants| Ok(tenants.archive.read_through(&copy))))
-            .buffered(TOGETHER);
+            .buffered(MAX_CONCURRENT_GROUPS);
         let mut verdict = Verdict::default();
         while let Some(read) = reads.next().await {
             match read? {
@@ -120,6 +120,6 @@ impl<'a> Verification<'a> {
         };
         stream::iter(&self.wanted)
             .map(move |group| async move { Ok((group, check(group).await?)) })
-            .buffered(TOGETHER)
+            .buffered(MAX_CONCURRENT_GROUPS)
     }
 }

@@ -14,13 +14,13 @@ use multiraft_server_planner::Health;
 use tonic::Status;
 
 use super::Directory;
-use crate::internal::follow::UNFIT_PERIOD;
+use crate::internal::follow::UNFIT_REPORT_PERIOD;
 use crate::internal::recovery::refused;
 use crate::record::label;
 use crate::{Change, list};
 
 /// A voter counts as fit again after this long without a report. The time allows for one lost report.
-const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_PERIOD.as_secs() + 2);
+const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_REPORT_PERIOD.as_secs() + 2);
 /// How long a group avoids a node on which it has failed.
 const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 

@@ -16,7 +16,7 @@ use crate::{Catalog, position};
 /// How long a copy counts as current after the node has sent a successful report. A leader responds within a second.
 pub const CONTACT_LIFETIME: Duration = Duration::from_millis(2500);
 /// How often a node reports unfit voters, which have no usable state, make no progress, or are unreachable.
-pub const UNFIT_PERIOD: Duration = Duration::from_secs(5);
+pub const UNFIT_REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// The number of randomly chosen nodes that a search for the leader asks, in addition to the directory's voters.
 const EXTRA_SEARCH_TARGETS: usize = 2;
 

@@ -22,7 +22,9 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, ReportRequest};
 use tonic::Status;
 
-use super::leading::{change_for_order, check_log, no_leader, nodes_to_compare, two_histories};
+use super::leading::{
+    change_for_order, check_log, divergent_histories_error, no_leader, nodes_to_compare,
+};
 use crate::change::{BATCH_RECORDS, split};
 use crate::record::RETENTION_MILLIS;
 use crate::{Directory, Now, tenures};
@@ -38,7 +40,7 @@ pub const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::
 /// The state of the leader's node at one step.
 pub struct View {
     /// The directory's group and term, if this node is its Raft leader.
-    pub mandate: Option<(GroupId, Term)>,
+    pub group_and_term: Option<(GroupId, Term)>,
     /// The cluster's record in the node's copy.
     pub copy: ClusterRecord,
     /// The monotonic time.
@@ -96,7 +98,7 @@ impl Default for Limits {
 /// The directory's leader during one term.
 pub struct Leader {
     /// The directory's group id, and the term in which this node leads it.
-    mandate: (GroupId, Term),
+    group_and_term: (GroupId, Term),
     /// The random number that tags this leader's revisions.
     tenure: NonZeroU64,
     limits: Limits,
@@ -117,13 +119,13 @@ pub struct Leader {
 
 impl Leader {
     /// Starts a term. `tenure` is a random number that tags this leader's revisions, so that divergent histories can be detected.
-    pub fn new(mandate: (GroupId, Term), tenure: NonZeroU64, limits: Limits) -> Self {
+    pub fn new(group_and_term: (GroupId, Term), tenure: NonZeroU64, limits: Limits) -> Self {
         assert!(
             limits.batch_records >= 2,
             "a replacement swaps two records at once"
         );
         Self {
-            mandate,
+            group_and_term,
             tenure,
             limits,
             directory: Directory::new(Records::default(), Now::default()),
@@ -204,7 +206,11 @@ impl Leader {
             return Ok((written, Next::Write(batch.clone())));
         }
         if let Some(log) = self.initial_records.take() {
-            check_log(self.mandate.0, &log.cluster.unwrap_or_default(), &view.copy)?;
+            check_log(
+                self.group_and_term.0,
+                &log.cluster.unwrap_or_default(),
+                &view.copy,
+            )?;
             let (led, millis) = (self.led, view.millis);
             self.directory = Directory::with_retention(
                 self.limits.kept_millis,
@@ -219,15 +225,15 @@ impl Leader {
 
     /// Returns the term, or an error if this node may no longer lead.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
-        check_log(self.mandate.0, &self.directory.cluster(), &view.copy)?;
+        check_log(self.group_and_term.0, &self.directory.cluster(), &view.copy)?;
         self.check_history(view)?;
-        let leads = view.mandate == Some(self.mandate) && !self.has_failed;
-        leads.then_some(self.mandate.1).ok_or_else(no_leader)
+        let leads = view.group_and_term == Some(self.group_and_term) && !self.has_failed;
+        leads.then_some(self.group_and_term.1).ok_or_else(no_leader)
     }
 
     fn check_history(&self, view: &View) -> Result<(), Status> {
         if self.directory.catalog().contradicts_copy(&view.copy) {
-            return Err(two_histories());
+            return Err(divergent_histories_error());
         }
         Ok(())
     }

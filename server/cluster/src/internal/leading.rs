@@ -23,7 +23,7 @@ pub fn no_leader() -> Status {
 }
 
 /// Returns the error for two copies of the records with divergent histories.
-pub fn two_histories() -> Status {
+pub fn divergent_histories_error() -> Status {
     Status::failed_precondition(
         "multiraft: the directory's records have two histories, because some disks went back in time: each node keeps its own \
          records and replicas; export the groups that you need from one side, and then stop and replace that side's nodes",

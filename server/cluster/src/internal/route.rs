@@ -46,7 +46,7 @@ pub struct Candidate {
     /// Whether the last dial to the member has failed, or a ping is overdue.
     pub is_down: bool,
     /// Whether the member has recently declined a call of the group or been slow with one, or its node is in maintenance.
-    pub is_late: bool,
+    pub was_recently_slow: bool,
     /// Whether the member is in this node's zone. For a group without a record, whether it has a Raft connection to this node.
     pub is_near: bool,
 }
@@ -77,7 +77,7 @@ pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<>
     (
         member.is_down,
         is_leaving,
-        member.is_late,
+        member.was_recently_slow,
         is_not_preferred_leader,
         !member.is_near,
     )
@@ -166,7 +166,7 @@ mod tests {
                     Candidate {
                         node,
                         is_down,
-                        is_late: node.get() == late,
+                        was_recently_slow: node.get() == late,
                         is_near,
                     },
                     Some(&record()),

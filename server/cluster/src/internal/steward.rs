@@ -41,7 +41,7 @@ use crate::{
 /// The minimum and maximum interval between two steps. The interval grows while the record stays the same.
 pub const STEP_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(500)];
 /// The time limit of one attempt to join. A replica that is catching up continues between attempts.
-pub const JOIN_TIME: Duration = Duration::from_secs(5);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a removed replica waits to learn of its removal from its group. The other members may need its vote until then.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica must be missing before that is reported. A damaged replica leaves and joins again by itself.

@@ -13,7 +13,7 @@ use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{self, Contact, GroupUpdate};
 use multiraft_server_cluster::internal::seats::SEAT_STRIDE;
 use multiraft_server_cluster::internal::steward::{
-    Action, JOIN_TIME, Steward, Task, changed_groups,
+    Action, JOIN_TIMEOUT, Steward, Task, changed_groups,
 };
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
@@ -197,7 +197,7 @@ impl World {
         }
         let mut report = node.report();
         if let Some(leader) = node.leader(now) {
-            if phase.is_multiple_of(follow::UNFIT_PERIOD.as_secs() * SECOND) {
+            if phase.is_multiple_of(follow::UNFIT_REPORT_PERIOD.as_secs() * SECOND) {
                 report.unfit = node.steward(now).unfit_voters();
             }
             return self.exchange(id, leader, follow::with_updates(report, updates), 0);
@@ -304,7 +304,7 @@ impl World {
             Action::Wait => return,
             Action::Bootstrap(founders) => ShardInput::Bootstrap(group, founders, Box::new(drop)),
             Action::Join(membership) => {
-                node.joins.insert(group, now + JOIN_TIME);
+                node.joins.insert(group, now + JOIN_TIMEOUT);
                 ShardInput::Join(group, membership, Box::new(drop))
             }
             Action::Confirm => {

@@ -36,13 +36,13 @@ pub struct Office {
 impl World {
     fn view(&self, id: NodeId) -> View {
         let node = &self.nodes[&id];
-        let mandate = node.catalog.directory().and_then(|record| {
+        let group_and_term = node.catalog.directory().and_then(|record| {
             let group = GroupId(record.group_id);
             let replica = node.engine.replicas.get(&group)?;
             (replica.leader == Some(id)).then_some((group, replica.term))
         });
         View {
-            mandate,
+            group_and_term,
             copy: node.cluster(),
             now: self.now(),
             millis: self.clock(id),
@@ -161,13 +161,13 @@ impl World {
     }
 
     fn take_office(&mut self, id: NodeId, view: &View) {
-        let Some(mandate @ (group, _)) = view.mandate else {
+        let Some(group_and_term @ (group, _)) = view.group_and_term else {
             return;
         };
-        self.note("office", format_args!("node {id}, {mandate:?}"));
+        self.note("office", format_args!("node {id}, {group_and_term:?}"));
         let serial = self.serial();
         self.node(id).office = Some(Office {
-            leader: Leader::new(mandate, serial.try_into().unwrap(), self.limits),
+            leader: Leader::new(group_and_term, serial.try_into().unwrap(), self.limits),
             is_open: false,
             serial,
             group,

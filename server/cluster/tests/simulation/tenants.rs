@@ -108,7 +108,7 @@ impl World {
                 Candidate {
                     node: member,
                     is_down: !node.engine.is_connected(member),
-                    is_late: false,
+                    was_recently_slow: false,
                     is_near: true,
                 },
                 record,

@@ -77,7 +77,7 @@ impl Access {
 }
 
 /// Returns the error for an unidentified client.
-pub(crate) fn unknown() -> Status {
+pub(crate) fn unidentified_error() -> Status {
     Status::unauthenticated(
         "the client has shown neither a certificate nor a token that this node knows",
     )

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::certificate::ClientCertificate;
-use super::{Access, SharedAccess, token_hash, unknown};
+use super::{Access, SharedAccess, token_hash, unidentified_error};
 use crate::methods::is_grpc;
 
 /// How long a connection may stay unidentified if every call needs an identity.
@@ -54,7 +54,7 @@ impl Principal {
         }
         match identity.or(self.certificate.as_ref()) {
             Some(identity) => drop(request.extensions_mut().insert(identity.clone())),
-            None if access.needs_identity && is_grpc(request) => return Err(unknown()),
+            None if access.needs_identity && is_grpc(request) => return Err(unidentified_error()),
             // The request stays anonymous. Its handler decides whether that suffices.
             None => {}
         }

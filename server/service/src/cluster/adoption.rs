@@ -76,7 +76,7 @@ impl Agent {
         }
         if self.records().read().contradicts(&records) {
             self.log_two_histories();
-            return Err(super::two_histories());
+            return Err(super::divergent_histories_error());
         }
         let new_cluster = records.cluster.unwrap_or_default();
         let is_recovery = |own: ClusterRecord| {

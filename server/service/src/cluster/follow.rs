@@ -166,7 +166,7 @@ impl Agent {
     }
 
     /// Sends the queued updates to the directory's leader.
-    /// Once in each `UNFIT_PERIOD` it adds the voters that make no progress ("unfit"), and the sizes of the groups that this node
+    /// Once in each `UNFIT_REPORT_PERIOD` it adds the voters that make no progress ("unfit"), and the sizes of the groups that this node
     /// leads.
     pub(super) async fn send_updates(self: Arc<Self>) {
         let (mut reported_sizes, mut reported_to, mut next_periodic_at) =
@@ -177,7 +177,7 @@ impl Agent {
             let groups = std::mem::take(&mut *self.outbox.0.lock());
             let is_periodic = next_periodic_at <= Instant::now();
             if is_periodic {
-                next_periodic_at = Instant::now() + follow::UNFIT_PERIOD;
+                next_periodic_at = Instant::now() + follow::UNFIT_REPORT_PERIOD;
             }
             let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;

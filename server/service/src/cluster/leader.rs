@@ -116,7 +116,7 @@ impl Leader {
     fn view(&self) -> Result<View, Status> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
-            mandate: self.agent.led_directory(),
+            group_and_term: self.agent.led_directory(),
             copy: self.agent.cluster()?,
             now: now(),
             millis: u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX),

@@ -37,7 +37,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
 use multiraft_server_cluster::internal::follow::{CURRENT, GroupUpdate};
-use multiraft_server_cluster::internal::leading::{no_leader, two_histories};
+use multiraft_server_cluster::internal::leading::{divergent_histories_error, no_leader};
 use multiraft_server_cluster::{address, position};
 use multiraft_transport::socket::is_wildcard;
 use parking_lot::Mutex;
@@ -181,7 +181,7 @@ impl Agent {
     fn log_two_histories(&self) {
         if self.records().record_contradiction() {
             tracing::error!(
-                cause = two_histories().message(),
+                cause = divergent_histories_error().message(),
                 "a peer's records are refused"
             );
         }

@@ -13,7 +13,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::Sighting;
 use multiraft_server_cluster::internal::follow::CURRENT;
 use multiraft_server_cluster::internal::steward::{
-    self, Action, JOIN_TIME, Logged, Replicas, STEP_PAUSES, Steward, Task,
+    self, Action, JOIN_TIMEOUT, Logged, Replicas, STEP_PAUSES, Steward, Task,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -171,7 +171,9 @@ impl Agent {
                 host.bootstrap(group, convert::founding(initial_members))
                     .await?;
             }
-            Action::Join(membership) => timeout(JOIN_TIME, host.join(group, membership)).await??,
+            Action::Join(membership) => {
+                timeout(JOIN_TIMEOUT, host.join(group, membership)).await??
+            }
             Action::Propose(command) => {
                 host.propose_within(group, command, READ_TIMEOUT).await?;
             }

@@ -254,7 +254,7 @@ impl Backend for HostBackend {
     }
 
     fn check_useful(&self) -> Result<(), &'static str> {
-        self.verdicts().uselessness().map_or(Ok(()), Err)
+        self.verdicts().unusable_reason().map_or(Ok(()), Err)
     }
 
     async fn lease_remaining(

@@ -10,7 +10,7 @@ use indicatif::HumanBytes;
 use multiraft_proto::cluster::GroupRecord;
 use multiraft_server_backup::name::Listed;
 use multiraft_server_backup::plan::{Range, lines, ranges};
-use multiraft_server_backup::procedures::source::{Fallback, Source, TOGETHER};
+use multiraft_server_backup::procedures::source::{Fallback, MAX_CONCURRENT_GROUPS, Source};
 use multiraft_server_backup::tenants::is_live;
 use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
@@ -47,7 +47,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;
     }
-    // `pieces` lists a group's objects in the bucket. `TOGETHER` is the number of groups that are listed concurrently.
+    // `pieces` lists a group's objects in the bucket. `MAX_CONCURRENT_GROUPS` is the number of groups that are listed concurrently.
     let listings = stream::iter(groups).map(|group| async move {
         let id = group.group_id;
         (
@@ -55,7 +55,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
             source.work(move |tenants| tenants.archive.pieces(id)).await,
         )
     });
-    let mut listings = listings.buffered(TOGETHER);
+    let mut listings = listings.buffered(MAX_CONCURRENT_GROUPS);
     while let Some((group, objects)) = listings.next().await {
         let objects = objects?;
         if objects.is_empty() {

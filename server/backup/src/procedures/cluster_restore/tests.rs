@@ -29,7 +29,7 @@ async fn restore(clusters: &Clusters, at: Option<Time>) -> Restore {
         target_directory_id: 3,
         existing_groups: Vec::new(),
         later_clusters: Vec::new(),
-        transfers: Semaphore::new(TOGETHER),
+        transfers: Semaphore::new(MAX_CONCURRENT_GROUPS),
     }
 }
 

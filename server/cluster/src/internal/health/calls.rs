@@ -34,7 +34,7 @@ struct Streak {
 
 impl Calls {
     /// Records that a member was slow with a group's call, or declined it.
-    pub fn on_late(&mut self, now: Duration, group: GroupId, member: NodeId) {
+    pub fn on_slow(&mut self, now: Duration, group: GroupId, member: NodeId) {
         self.last_slow_at.insert((group, member), now);
     }
 
@@ -61,7 +61,7 @@ impl Calls {
     }
 
     /// Whether the member has recently been slow with this group, so that other members should get its calls first.
-    pub fn is_late(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
+    pub fn was_recently_slow(&self, now: Duration, group: GroupId, member: NodeId) -> bool {
         self.last_slow_at
             .get(&(group, member))
             .is_some_and(|at| now < *at + FAILURE_LIFETIME)

@@ -18,7 +18,7 @@ use multiraft_engine::types::GroupId;
 
 use super::timing::FirstSeenTimes;
 use super::{Action, Admission, Enrolment, FreeSpace, Replica, Standing, StepContext, Verdicts};
-use crate::internal::leading::two_histories;
+use crate::internal::leading::divergent_histories_error;
 use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
@@ -30,7 +30,7 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a node is not ready. Its text is the body of `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unready {
-    /// The node is failed, stuck or isolated. The text comes from [`Verdicts::uselessness`].
+    /// The node is failed, stuck or isolated. The text comes from [`Verdicts::unusable_reason`].
     Unusable(&'static str),
     /// The cluster has not yet repaired the loss of this seat's disk.
     Unhealed(Unhealed),
@@ -73,7 +73,7 @@ impl Readiness {
         let unhealed = self.check_seat(context).err();
         let is_behind = self.started_at.is_none() || !self.behind.is_empty();
         verdicts
-            .uselessness()
+            .unusable_reason()
             .map(Unready::Unusable)
             .or(unhealed.map(Unready::Unhealed))
             .or_else(|| worst_withdrawal(context))
@@ -233,7 +233,9 @@ impl fmt::Display for Unready {
                     "{status_code}: group {group} (1 of {count}): {cause}\n{remedy}"
                 )
             }
-            Self::ConflictingRecords => writeln!(f, "CONFLICT: {}", two_histories().message()),
+            Self::ConflictingRecords => {
+                writeln!(f, "CONFLICT: {}", divergent_histories_error().message())
+            }
             Self::CatchingUp => f.write_str("CATCHING_UP"),
             Self::NotAdmitted(group) => writeln!(
                 f,

@@ -134,7 +134,7 @@ impl Verdicts {
 
     /// Returns the reason why a load balancer should avoid this node, if there is one. A disk problem that all nodes share is not
     /// such a reason.
-    pub fn uselessness(&self) -> Option<&'static str> {
+    pub fn unusable_reason(&self) -> Option<&'static str> {
         if self.condition() == Condition::Failed {
             Some("FAILED")
         } else if self.condition() == Condition::Stuck && !self.healthy_peers.is_empty() {

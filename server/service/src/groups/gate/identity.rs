@@ -13,7 +13,7 @@ use tonic::{Extensions, Request, Status};
 
 use super::Gate;
 use crate::access::certificate::{ClientCertificate, ClientNames};
-use crate::access::{audit_refusal, unknown};
+use crate::access::{audit_refusal, unidentified_error};
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
@@ -206,7 +206,7 @@ Status::invalid_argument(format!(
                 .access()
                 .is_some_and(|access| access.borrow().needs_identity)
         {
-            return Err(unknown());
+            return Err(unidentified_error());
         }
         Ok(names)
     }
@@ -245,7 +245,7 @@ Status::invalid_argument(format!(
         let Some(access) = self.backend.access() else {
             return Ok(Some(Role::Operate));
         };
-        let names = self.client(extensions)?.ok_or_else(unknown)?;
+        let names = self.client(extensions)?.ok_or_else(unidentified_error)?;
         Ok(access.borrow().role(names.common.as_deref()))
     }
 

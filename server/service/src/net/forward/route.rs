@@ -226,9 +226,14 @@ impl Forwarder {
             node,
             is_down: self.agent.links.is_down(node, address),
             // The member was slow recently, or the operator has put its node into maintenance.
-            is_late: id.is_some_and(|id| self.node.gate.backend().attempts.is_late(id, node))
-                || (catalog.node(node.get()))
-                    .is_some_and(|node_record| node_record.wish() == Wish::Maintenance),
+            was_recently_slow: id.is_some_and(|id| {
+                self.node
+                    .gate
+                    .backend()
+                    .attempts
+                    .was_recently_slow(id, node)
+            }) || (catalog.node(node.get()))
+                .is_some_and(|node_record| node_record.wish() == Wish::Maintenance),
             is_near: match record.and(catalog.node(node.get())) {
                 Some(other) => other.zone == self.node.gate.settings().zone,
                 None => events.connected().contains(&node),

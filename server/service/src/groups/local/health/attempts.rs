@@ -47,8 +47,8 @@ impl Attempts {
     }
 
     /// Whether a member was recently slow for this group, so that other members should get its calls first.
-    pub fn is_late(&self, group: GroupId, member: NodeId) -> bool {
-        self.calls.lock().is_late(now(), group, member)
+    pub fn was_recently_slow(&self, group: GroupId, member: NodeId) -> bool {
+        self.calls.lock().was_recently_slow(now(), group, member)
     }
 
     /// Returns the groups with a long streak of failed calls, each with the member that was to serve the last one.
@@ -72,7 +72,7 @@ impl Attempt<'_> {
         if member != self.member {
             self.sent_to_member_at = now();
             self.attempts.update_calls(|calls| {
-                calls.on_late(self.sent_to_member_at, self.group, self.member);
+                calls.on_slow(self.sent_to_member_at, self.group, self.member);
             });
             self.member = member;
         }
@@ -90,7 +90,7 @@ impl Drop for Attempt<'_> {
         let (now, attempts) = (now(), self.attempts);
         // The member counts as slow, whether or not the call has succeeded.
         if now >= self.sent_to_member_at + LONG_WAIT {
-            attempts.update_calls(|calls| calls.on_late(now, self.group, self.member));
+            attempts.update_calls(|calls| calls.on_slow(now, self.group, self.member));
         }
         if self.has_succeeded && attempts.has_streaks.load(Ordering::Relaxed) {
             attempts.update_calls(|calls| calls.on_success(self.group));
