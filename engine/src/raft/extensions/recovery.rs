@@ -70,7 +70,7 @@ pub enum RecoveryRefusal {
     #[error("node {0} is no member of the group, so it cannot be a survivor")]
     NotAMember(NodeId),
     #[error(
-        "the survivors are a quorum: they others_can_elect a leader by themselves, which can remove the others; if they cannot, leave out witnesses and \
+        "the survivors are a quorum: they elect a leader by themselves, which can remove the others; if they cannot, leave out witnesses and \
          nodes that wait for the group's state"
     )]
     HasQuorum,

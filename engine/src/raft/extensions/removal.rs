@@ -102,10 +102,9 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        if !(self.tick_incarnation_check() || is_period_over)
-            || self.wants_to_join()
-            || self.is_lost()
-        {
+        // A learner that waits for its promotion asks too. It may lack only the commit index, and be the only possible leader.
+        let is_exempt = self.is_lost() || (self.is_joining() && self.wants_to_join());
+        if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
             return;
         }
         for to in self.known_peers() {

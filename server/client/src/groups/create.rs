@@ -62,7 +62,7 @@ pub async fn create(
     enrol(&targets, &group, options).await?;
     match group_ref {
         GroupRef::Name(name) if is_new => {
-            start_named_group(&mut targets, &group, name, options).await?
+            start_named_group(&mut targets, &group, name, options).await?;
         }
         // No rollback is needed here, because a repeated call uses the same id.
         GroupRef::Id(_) | GroupRef::Name(_) => {

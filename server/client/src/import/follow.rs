@@ -421,7 +421,7 @@ impl Follower {
             match call(&self.client, &self.target.group).await {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if is_transient(&status) => {
-                    self.recover_from_transient(&status).await?
+                    self.recover_from_transient(&status).await?;
                 }
                 Err(status) => return Err(self.client.failure("import", status)),
             }

@@ -275,7 +275,7 @@ impl Reach {
                 let start = next.take();
                 let remaining_span = start.as_deref().map_or(span, |start| span.rest(start));
                 with_group(&mut |group| {
-                    next = count.step(group, remaining_span, range.at, &mut usage)
+                    next = count.step(group, remaining_span, range.at, &mut usage);
                 })?;
                 count.check(budget)?;
                 if next.is_none() {

@@ -1,7 +1,7 @@
 //! Sends this node's reports to the directory's leader, and updates the local copy of the records from the responses.
 //!
 //! The directory is the group that holds a record of each node and each group. The local copy counts as current for the time
-//! [`CURRENT`] after a response of its leader.
+//! [`CONTACT_LIFETIME`] after a response of its leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ReportRequest, ReportResponse};
-use multiraft_server_cluster::internal::follow::{self, CURRENT, Contact, GroupUpdate};
+use multiraft_server_cluster::internal::follow::{self, CONTACT_LIFETIME, Contact, GroupUpdate};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Agent;
@@ -55,9 +55,9 @@ impl Agent {
     async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
         // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
         let time_limit = if report.is_urgent {
-            8 * CURRENT
+            8 * CONTACT_LIFETIME
         } else {
-            CURRENT
+            CONTACT_LIFETIME
         };
         let sent_at = now();
         let mut response = timeout(time_limit, self.report_to(peer, report))
@@ -121,7 +121,9 @@ impl Agent {
     /// directory to replace it.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
-        let is_cut_off = self.contact_age().is_none_or(|age| age > 2 * CURRENT)
+        let is_cut_off = self
+            .contact_age()
+            .is_none_or(|age| age > 2 * CONTACT_LIFETIME)
             && !events.connected().contains(&directory_leader);
         if !is_cut_off || peer == directory_leader || [peer, directory_leader].contains(&me) {
             return;

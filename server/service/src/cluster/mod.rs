@@ -36,7 +36,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_client::NOT_ENROLLED;
 use multiraft_server_cluster::internal::RECORDS_VERSION;
-use multiraft_server_cluster::internal::follow::{CURRENT, GroupUpdate};
+use multiraft_server_cluster::internal::follow::{CONTACT_LIFETIME, GroupUpdate};
 use multiraft_server_cluster::internal::leading::{divergent_histories_error, no_leader};
 use multiraft_server_cluster::{address, position};
 use multiraft_transport::socket::is_wildcard;
@@ -234,7 +234,10 @@ impl Agent {
     /// As [`Self::submit`], for a read-only order. It fails at once if the directory's leader has long been silent.
     async fn read(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
-        if self.contact_age().is_some_and(|age| age > 2 * CURRENT) {
+        if self
+            .contact_age()
+            .is_some_and(|age| age > 2 * CONTACT_LIFETIME)
+        {
             return Err(no_leader());
         }
         let read = timeout(READ_TIMEOUT, self.submit(order)).await;

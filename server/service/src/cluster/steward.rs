@@ -11,7 +11,7 @@ use std::time::Duration;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::Sighting;
-use multiraft_server_cluster::internal::follow::CURRENT;
+use multiraft_server_cluster::internal::follow::CONTACT_LIFETIME;
 use multiraft_server_cluster::internal::steward::{
     self, Action, JOIN_TIMEOUT, Logged, Replicas, STEP_PAUSES, Steward, Task,
 };
@@ -178,7 +178,8 @@ impl Agent {
                 host.propose_within(group, command, READ_TIMEOUT).await?;
             }
             Action::Change(change, refusal) => {
-                let changed = timeout(2 * CURRENT, host.change_membership(group, *change)).await?;
+                let changed =
+                    timeout(2 * CONTACT_LIFETIME, host.change_membership(group, *change)).await?;
                 if let Some(update) = refusal.filter(|_| changed.is_err()) {
                     self.publish(group, update);
                 }

@@ -40,7 +40,7 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
             rate,
             rate_limit: backend.group_rate(group),
             is_throttled,
-            /// The age in seconds of the oldest write that is not backed up yet.
+            // The age in seconds of the oldest write that is not backed up yet.
             backup_lag: shipper
                 .as_ref()
                 .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),

@@ -64,7 +64,7 @@ pub(super) fn with_ranges(
         });
         match ops.last_mut().and_then(|op| op.request.as_mut()) {
             Some(Request::RequestDeleteRange(range)) if extends_range => {
-                range.range_end = end.into()
+                range.range_end = end.into();
             }
             _ => ops.push(delete(key.clone(), end.into())),
         }
