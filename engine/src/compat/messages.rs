@@ -12,6 +12,7 @@
 //! | `BarrierResponse` | `ReadIndexResponse` with that nonce | |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It wakes, and responds only to a non-member. |
 //! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
+//! | `Join` without a barrier | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
 //! The messages of one row are indistinguishable on arrival, so the core handles them alike.
@@ -118,7 +119,10 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
         },
         Message::ReadIndex { request } => Rpc::ReadIndex { request },
         Message::ReadIndexResponse { request, index } => Rpc::ReadIndexResponse { request, index },
-        Message::Join(request) => Rpc::Join(request),
+        Message::Join(request) => Rpc::Join {
+            request,
+            lacks_barrier: has_no_term,
+        },
         Message::JoinRefused(reason) => Rpc::JoinRefused(reason),
     };
     Incoming { sender, rpc }
@@ -199,7 +203,11 @@ pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message
         },
         Rpc::ReadIndex { request } => Message::ReadIndex { request },
         Rpc::ReadIndexResponse { request, index } => Message::ReadIndexResponse { request, index },
-        Rpc::Join(request) => Message::Join(request),
+        Rpc::Join {
+            request,
+            lacks_barrier: true,
+        } => return (Message::Join(request), Term::ZERO),
+        Rpc::Join { request, .. } => Message::Join(request),
         Rpc::JoinRefused(reason) => Message::JoinRefused(reason),
     };
     (message, term)

@@ -130,7 +130,11 @@ pub(crate) enum Rpc {
 
     // Joining and removal
     /// Asks to add a node to the group. A follower forwards it to the leader.
-    Join(Box<JoinRequest>),
+    Join {
+        request: Box<JoinRequest>,
+        /// Whether the node would be a witness that cannot vote yet ([`super::extensions::barrier`]).
+        lacks_barrier: bool,
+    },
     JoinRefused(JoinRefusal),
     /// Asks for a barrier: a committed index that a replica without a log must reach.
     /// The nonce is unique to that replica's process.
@@ -197,7 +201,7 @@ impl Rpc {
             | Self::ReadIndex { .. }
             | Self::ReadIndexResponse { .. }
             | Self::WakeUp
-            | Self::Join(_)
+            | Self::Join { .. }
             | Self::JoinRefused(_)
             | Self::BarrierRequest { .. }
             | Self::BarrierResponse { .. }
@@ -228,6 +232,6 @@ impl Rpc {
         if let Self::ProposeConfChange { change, .. } = self {
             return !change.addresses.values().all(PeerAddress::is_well_formed);
         }
-        matches!(self, Self::Join(request) if !request.member.address.is_well_formed())
+        matches!(self, Self::Join { request, .. } if !request.member.address.is_well_formed())
     }
 }

@@ -154,7 +154,10 @@ impl Group {
             | Rpc::HistoryUnsupported
             | Rpc::BarrierResponse { .. }
             | Rpc::StaleTerm => {}
-            Rpc::Join(request) => self.on_join(from, *request),
+            Rpc::Join {
+                request,
+                lacks_barrier,
+            } => self.on_join(from, *request, lacks_barrier),
             Rpc::JoinRefused(reason) => self.on_join_refused(reason),
             Rpc::PreVote(request) => self.on_pre_vote(from, term, request),
             Rpc::RequestVote(request) => self.on_request_vote(from, request),
@@ -284,7 +287,7 @@ impl Group {
             }
             Rpc::TransferLeadership { .. } => {} // dropped: only a member may request a transfer
             Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
-            Rpc::Join(request) if request.node != from => {} // dropped: only a member may forward a request
+            Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
             Rpc::JoinRefused(_) if !may_be_member => {} // dropped: the sender cannot be the leader
             // A member that a quorum recovery has excluded must not learn the current term, so its message is dropped. Otherwise:
             // 1. Other excluded members elect it in a higher term.

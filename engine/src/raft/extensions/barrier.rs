@@ -242,7 +242,7 @@ impl Group {
 
     /// Whether this leader knows that the voter can vote without a further barrier.
     ///
-    /// A witness asks to join only when it has its barrier. The request may be from an earlier replica, however, so it counts only
+    /// A witness's join request says whether it has its barrier. The request may be from an earlier replica, so it counts only
     /// for a change that adds no other voter. The former voters can then confirm another barrier.
     fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
@@ -256,7 +256,11 @@ impl Group {
         let is_only_added_voter = configuration.witnesses.contains(&voter) && added.eq([&voter]);
         voter == self.node
             || (leader.peers.get(&voter)).is_some_and(Progress::holds_own_addition)
-            || (is_only_added_voter && leader.join_rounds.contains_key(&voter))
+            || (is_only_added_voter
+                && leader
+                    .join_rounds
+                    .get(&voter)
+                    .is_some_and(|round| !round.lacks_barrier))
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.

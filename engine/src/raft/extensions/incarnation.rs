@@ -87,7 +87,7 @@ impl Group {
         let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
         let skips_incarnation_check = match rpc {
             // A join request must name the incarnation of its connection.
-            Rpc::Join(request) if request.node == from => {
+            Rpc::Join { request, .. } if request.node == from => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
@@ -118,7 +118,7 @@ impl Group {
             | Rpc::HistoryResponse(_)
             | Rpc::HistoryUnsupported
             | Rpc::BarrierResponse { .. }
-            | Rpc::Join(_)
+            | Rpc::Join { .. }
             | Rpc::JoinRefused(_) => true,
             // A candidate with a newer configuration has the more recent record of the incarnations.
             Rpc::PreVote(request) | Rpc::RequestVote(request) => {

@@ -75,6 +75,8 @@ pub(in crate::raft) struct JoinRound {
     target: Index,
     /// The leader's tick count at the request.
     pub(in crate::raft) tick: u64,
+    /// Whether the node would be a witness that cannot vote yet.
+    pub(in crate::raft) lacks_barrier: bool,
 }
 
 impl Group {
@@ -213,13 +215,19 @@ impl Group {
         let mut others = self.configuration.all();
         others.extend(self.lifecycle.contacts());
         others.remove(&self.node);
-        if self.awaits_barrier() && !self.is_uncounted() {
+        let is_witness = request.member.role == MemberRole::Witness;
+        let lacks_barrier = is_witness && self.awaits_barrier();
+        // An uncounted witness does not wait for its barrier, because a leader of an earlier release gives it none.
+        if lacks_barrier || (self.awaits_barrier() && !self.is_uncounted()) {
             self.request_barrier(others.clone());
         }
         let Some(to) = self.next_recipient(self.leader, &others) else {
             return;
         };
-        let request = Rpc::Join(Box::new(request));
+        let request = Rpc::Join {
+            request: Box::new(request),
+            lacks_barrier,
+        };
         if !self.joins_as_witness() {
             self.send(to, request);
         } else if self.awaits_barrier() {
@@ -288,7 +296,12 @@ impl Group {
     }
 
     /// Handles a request to join or to change a role. A follower forwards it to the leader, unless it was already forwarded.
-    pub(in crate::raft) fn on_join(&mut self, from: NodeId, request: JoinRequest) {
+    pub(in crate::raft) fn on_join(
+        &mut self,
+        from: NodeId,
+        request: JoinRequest,
+        lacks_barrier: bool,
+    ) {
         if self.is_joining() || request.node == self.node {
             return;
         }
@@ -296,6 +309,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             // The transport needs the node's address before the change is applied.
             self.effects().learned.push((request.node, address));
+            self.record_barrier_state(request.node, lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
@@ -303,7 +317,14 @@ impl Group {
             && let Some(leader) = self.leader.filter(|&id| id != request.node)
         {
             self.effects().learned.push((request.node, address));
-            self.send(leader, Rpc::Join(Box::new(request)));
+            let request = Box::new(request);
+            self.send(
+                leader,
+                Rpc::Join {
+                    request,
+                    lacks_barrier,
+                },
+            );
         }
     }
 
@@ -468,13 +489,24 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return None;
         };
+        let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
+            lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             target,
             tick: leader.ticks,
         };
         let previous = leader.join_rounds.insert(request.node, round);
         previous.filter(|previous| previous.incarnation == round.incarnation)
+    }
+
+    /// Updates the record of a node that has asked before. A witness is added only on such a repeated request.
+    fn record_barrier_state(&mut self, node: NodeId, lacks_barrier: bool) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(round) = leader.join_rounds.get_mut(&node)
+        {
+            round.lacks_barrier = lacks_barrier;
+        }
     }
 
     /// Ends the join, because the leader has refused the requested role or address.
