@@ -109,6 +109,7 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
+        self.history.on_tail_replaced();
     }
 
     /// Whether the oldest write has been pending for `stuck_disk_ticks`.

@@ -182,6 +182,7 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
+        self.history.on_tail_replaced();
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }

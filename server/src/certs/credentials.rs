@@ -82,9 +82,9 @@ impl Request {
             if let Signer::Cluster(authority) = &signer {
                 authority.check_cluster(cluster_id)?;
             }
-            let signed = self.sign(signer, &directory, &group, generation).await?;
-            let own_key = signed.own.as_ref().map(OwnAuthority::public_key);
-            let staged = stage(&group, signed)?;
+            let certificate = self.sign(signer, &directory, &group, generation).await?;
+            let own_key = certificate.own.as_ref().map(OwnAuthority::public_key);
+            let staged = stage(&group, certificate)?;
             if let Some(public_key) = own_key {
                 if self.revokes_older {
                     // A group's record holds a limited number of CAs. Revoking the older generations first frees their slots.

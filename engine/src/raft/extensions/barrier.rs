@@ -283,3 +283,6 @@ impl Group {
             || (has_quorum_without_barriers(&self.configuration) && can_issue_afterwards)
     }
 }
+
+#[cfg(test)]
+mod tests;

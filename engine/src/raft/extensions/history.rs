@@ -38,6 +38,8 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
+    /// The leader's lineage, while the log still ends with entries that the leader will replace.
+    next_lineage: Option<Box<Lineage>>,
     /// Whether the stored lineage or barrier is out of date.
     pub(in crate::raft) is_unsaved: bool,
     /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
@@ -89,6 +91,7 @@ impl History {
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
+            next_lineage: None,
             is_unsaved: false,
             // The top bit is set, so that the nonce cannot equal a real log index. A released message carries it in that field.
             random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
@@ -118,6 +121,14 @@ impl History {
     fn set_lineage(&mut self, lineage: Lineage) {
         self.is_unsaved |= self.lineage != lineage;
         self.lineage = lineage;
+        self.next_lineage = None;
+    }
+
+    /// Adopts the leader's lineage, once an append or a snapshot has replaced the end of the log.
+    pub(in crate::raft) fn on_tail_replaced(&mut self) {
+        if let Some(lineage) = self.next_lineage.take() {
+            self.set_lineage(*lineage);
+        }
     }
 }
 
@@ -533,6 +544,7 @@ impl Group {
         if self.history.export == Export::Done {
             self.history.export = Export::Unneeded;
         }
+        self.history.next_lineage = None;
         let own = &self.history.lineage;
         let lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
@@ -548,7 +560,15 @@ impl Group {
             }
             lineage
         };
-        self.history.set_lineage(lineage);
+        // The replica keeps its own marks for as long as it has their entries. Otherwise:
+        // 1. It drops the marks of its uncommitted entries, and the leader fails before it replaces them.
+        // 2. The replica is elected, and commits those entries without marks.
+        // 3. A replica of another branch finds no contradiction, and a snapshot overwrites it.
+        if lineage.rules_out(self.log.last(), self.log.last_term()) {
+            self.history.next_lineage = Some(Box::new(lineage));
+        } else {
+            self.history.set_lineage(lineage);
+        }
     }
 
     /// Discards the checks of a node whose connection has ended. Its next connection may come from another copy of its disk.

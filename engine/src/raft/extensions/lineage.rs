@@ -136,6 +136,11 @@ impl Lineage {
         self.marks.iter().find(|mark| mark.term == term).copied()
     }
 
+    /// Whether a log with these marks cannot have an entry with this index and term.
+    pub(in crate::raft) fn rules_out(&self, index: Index, term: Term) -> bool {
+        self.marks.iter().any(|mark| mark.rules_out(index, term))
+    }
+
     /// Returns whether both logs begin with the same entry, or `None` if either founding is unknown.
     pub(in crate::raft) fn has_founding_of(&self, other: &Self) -> Option<bool> {
         Some(self.founding? == other.founding?)

@@ -34,3 +34,5 @@ pub(crate) mod recovery;
 pub(super) mod refill;
 pub(super) mod removal;
 pub(super) mod spare_follower;
+#[cfg(test)]
+mod test_cluster;

@@ -172,7 +172,7 @@ impl Agent {
                     .await?;
             }
             Action::Join(membership) => {
-                timeout(JOIN_TIMEOUT, host.join(group, membership)).await??
+                timeout(JOIN_TIMEOUT, host.join(group, membership)).await??;
             }
             Action::Propose(command) => {
                 host.propose_within(group, command, READ_TIMEOUT).await?;

@@ -264,7 +264,7 @@ pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<()
             }
             // Take the first endpoint, and replace it with the first one that names a group.
             (None, named_group) | (Some((_, None)), named_group @ Some(_)) => {
-                chosen = Some((endpoint, named_group))
+                chosen = Some((endpoint, named_group));
             }
             // Keep the earlier choice.
             (Some(_), _) => {}

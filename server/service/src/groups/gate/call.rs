@@ -57,7 +57,7 @@ impl<B: Backend> Gate<B> {
     pub(super) fn call<T>(&self, request: &Request<T>) -> Result<Arc<ResolvedCall>, Status> {
         let extensions = request.extensions();
         self.resolve(request.metadata(), extensions, || {
-            audit_refusal("keys", extensions)
+            audit_refusal("keys", extensions);
         })
     }
 }

@@ -43,7 +43,7 @@ struct Proposed<R> {
     id: i64,
     task: JoinHandle<RenewalResult>,
     /// A lower bound for the time at which the leader applies the renewal.
-    proposed_at: Instant,
+    started_at: Instant,
     /// The number of requests that wait for this renewal.
     requests: usize,
     reservation: Option<R>,
@@ -88,7 +88,7 @@ impl<R> Renewals<R> {
         if let Ok(renewed) = &mut result
             && renewed.ttl > 0
         {
-            renewed.ttl = seconds_left(renewed.ttl, finished.proposed_at.elapsed());
+            renewed.ttl = seconds_left(renewed.ttl, finished.started_at.elapsed());
             if renewed.ttl <= 0 {
                 self.enqueue(finished.id, finished.requests, finished.reservation.take());
                 return Some((result, 0));
@@ -154,7 +154,7 @@ pub(super) async fn keep_alive<F, R>(
         {
             renewals.proposed.push_back(Proposed {
                 id,
-                proposed_at: Instant::now(),
+                started_at: Instant::now(),
                 task: tokio::spawn(renew(id)),
                 requests: renewals.request_counts.remove(&id).unwrap_or_default(),
                 reservation,

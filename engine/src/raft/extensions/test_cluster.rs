@@ -1,0 +1,232 @@
+//! Three replicas with model disks, for the unit tests of the extensions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::lineage::{HistorySummary, Lineage, Mark};
+use crate::block::{Block, EntryKind};
+use crate::description::Description;
+use crate::raft::effects::Input;
+use crate::raft::membership::{Member, MemberRole, Membership};
+use crate::raft::message::{Envelope, Message};
+use crate::raft::{Group, Identity, Limits, RoleName};
+use crate::traits::{GroupWrite, PeerAddress, StoredGroup};
+use crate::types::{GroupId, HardState, Index, NodeId, Term};
+
+/// Far more ticks than an election or the expiry of a rival takes.
+pub const LONG_TICKS: u32 = 300;
+
+pub fn id(node: u32) -> NodeId {
+    NodeId::new(node).expect("not zero")
+}
+
+/// The disk of one of three voters. Each node's incarnation is its id.
+#[derive(Clone)]
+pub struct Disk {
+    pub stored: StoredGroup,
+    pub membership: Membership,
+}
+
+impl Disk {
+    /// A disk from before the group's first election.
+    pub fn blank() -> Self {
+        let voter = |node| {
+            let (host, role) = (format!("n{node}"), MemberRole::Voter);
+            let address = PeerAddress { host, port: 1 };
+            (id(node), Member { role, address })
+        };
+        let stored = StoredGroup {
+            group: GroupId(1),
+            meta: Bytes::new(),
+            hard_state: HardState::default(),
+            compacted: Default::default(),
+            terms: Vec::new(),
+        };
+        let membership = Membership::new((1..=3).map(voter).collect());
+        Self { stored, membership }.in_term(1)
+    }
+
+    /// A disk with the entries of term 1 up to `last`, all committed.
+    pub fn committed(last: u64) -> Self {
+        let mut disk = Self::blank().with_entries(1, last, 1);
+        disk.stored.hard_state.commit = Index(last);
+        disk.membership.index = Index(2);
+        disk.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
+        let founding = Mark {
+            term: Term(1),
+            first: Index(1),
+            previous: Term::ZERO,
+            random: 7,
+        };
+        disk.membership = disk.membership.with_history_summary(HistorySummary {
+            lineage: Lineage::default().continued(founding, Index::ZERO),
+            ..HistorySummary::default()
+        });
+        disk
+    }
+
+    /// Adds entries from a leader that drew no mark, so the lineage does not identify their term.
+    pub fn with_entries(mut self, first: u64, last: u64, term: u64) -> Self {
+        let run = (Index(first), Index(last), Term(term));
+        self.stored.terms.push(run);
+        self.in_term(term)
+    }
+
+    pub fn in_term(mut self, term: u64) -> Self {
+        self.stored.hard_state.term = Term(term);
+        self
+    }
+
+    pub fn write(&mut self, write: &GroupWrite) {
+        let stored = &mut self.stored;
+        stored.hard_state = write.hard_state.unwrap_or(stored.hard_state);
+        if let Some(cut) = write.truncate_from {
+            stored.terms.retain_mut(|(first, last, _)| {
+                *last = cut.prev().min(*last);
+                *first < cut
+            });
+        }
+        for block in &write.blocks {
+            match stored.terms.last_mut().filter(|run| run.2 == block.term()) {
+                Some(run) => run.1 = block.last(),
+                None => stored
+                    .terms
+                    .push((block.first(), block.last(), block.term())),
+            }
+        }
+    }
+
+    pub fn read(&self, first: Index) -> Vec<Block> {
+        let run = self.stored.terms.iter().find(|run| first <= run.1);
+        let term = run.expect("the entry is stored").2;
+        vec![Block::encode(
+            first,
+            term,
+            &[(EntryKind::Noop, Bytes::new())],
+        )]
+    }
+}
+
+/// The running nodes. Their disks and their network have no latency.
+pub struct Cluster {
+    pub nodes: BTreeMap<NodeId, (Group, Disk)>,
+    pub limits: Limits,
+    /// The number of history requests so far.
+    pub questions: usize,
+}
+
+impl Cluster {
+    pub fn new(pre_vote: bool) -> Self {
+        Self {
+            nodes: BTreeMap::new(),
+            limits: Limits {
+                pre_vote,
+                ..Limits::default()
+            },
+            questions: 0,
+        }
+    }
+
+    /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original disk.
+    pub fn after_rollback(pre_vote: bool, copy: &Disk, original: Disk) -> Self {
+        let mut cluster = Self::new(pre_vote);
+        cluster.start(1, copy.clone());
+        cluster.start(3, copy.clone());
+        cluster.elect(1, |it| !matches!(it.message, Message::AppendEntries { .. }));
+        cluster.stop(3);
+        cluster.start(2, original);
+        cluster.pass(LONG_TICKS);
+        cluster
+    }
+
+    pub fn start(&mut self, node: u32, disk: Disk) {
+        let own = Identity {
+            incarnation: node.into(),
+            ..Identity::new(id(node))
+        };
+        let description = Description::member(disk.membership.clone(), id(node));
+        let (stored, limits) = (&disk.stored, self.limits);
+        let (applied, seed) = (stored.hard_state.commit, node.into());
+        let replica = Group::restore(own, stored, description, applied, limits, false, seed);
+        self.nodes.insert(id(node), (replica, disk));
+    }
+
+    pub fn stop(&mut self, node: u32) -> Disk {
+        let (replica, mut disk) = self.nodes.remove(&id(node)).expect("it runs");
+        disk.membership = replica.stored_membership();
+        for (peer, _) in self.nodes.values_mut() {
+            peer.step(Input::PeerDown(id(node)));
+        }
+        disk
+    }
+
+    pub fn replica(&mut self, node: u32) -> &mut Group {
+        &mut self.nodes.get_mut(&id(node)).expect("it runs").0
+    }
+
+    /// Ticks only this node, until it leads.
+    pub fn elect(&mut self, node: u32, arrives: fn(&Envelope) -> bool) {
+        for _ in 0..LONG_TICKS {
+            self.replica(node).step(Input::Tick);
+            self.settle(arrives);
+            if self.replica(node).role() == RoleName::Leader {
+                return;
+            }
+        }
+        panic!("node {node} is not elected");
+    }
+
+    /// Restarts nodes 1 and 3, which lead in turn.
+    pub fn change_leaders(&mut self, count: u32) {
+        for round in 0..count {
+            for node in [1, 3] {
+                let commit = self.replica(node).log.commit();
+                let mut disk = self.stop(node);
+                disk.stored.hard_state.commit = commit;
+                self.start(node, disk);
+            }
+            self.elect(1 + round % 2 * 2, |_| true);
+            self.pass(15);
+        }
+    }
+
+    pub fn pass(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            for (replica, _) in self.nodes.values_mut() {
+                replica.step(Input::Tick);
+            }
+            self.settle(|_| true);
+        }
+    }
+
+    pub fn settle(&mut self, arrives: fn(&Envelope) -> bool) {
+        let mut is_busy = true;
+        while std::mem::take(&mut is_busy) {
+            let mut sent = Vec::new();
+            for (replica, disk) in self.nodes.values_mut() {
+                let effects = replica.take_effects(&mut |first, _, _| Ok(disk.read(first)));
+                is_busy |= !effects.is_empty();
+                if let Some((number, write)) = effects.write {
+                    disk.write(&write);
+                    replica.step(Input::Durable(number));
+                }
+                sent.extend(effects.send.into_iter().chain(effects.send_when_durable));
+            }
+            for mut envelope in sent.into_iter().filter(arrives) {
+                envelope.incarnation = envelope.from.get().into();
+                let is_vote = matches!(envelope.message, Message::RequestVote(_));
+                self.questions += usize::from(is_vote && envelope.term == Term::ZERO);
+                if let Some((replica, _)) = self.nodes.get_mut(&envelope.to) {
+                    replica.step(Input::Message(envelope));
+                }
+            }
+        }
+    }
+
+    pub fn assert_no_election(&mut self, case: &str) {
+        let last = self.replica(1).log.last();
+        self.pass(LONG_TICKS);
+        assert_eq!(self.replica(1).log.last(), last, "{case}");
+    }
+}
