@@ -80,7 +80,10 @@ impl Judge {
         if self.records[node].is_set_aside || self.records[node].was_set_aside {
             return Ok(());
         }
-        self.check_state(node, "state", contents.state)?;
+        // The state of a removed replica only waits for its deletion. A recovery may have dropped its last entries meanwhile.
+        if replica.exists() || !self.has_recovery() {
+            self.check_state(node, "state", contents.state)?;
+        }
         // A file of the history that a recovery has ended can still arrive. No core installs it.
         let is_of_history = |file: &&File| {
             let Snapshot { term, index, .. } = file.snapshot;
