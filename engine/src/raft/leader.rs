@@ -255,9 +255,14 @@ impl Group {
     /// - A replica that may lead temporarily without its state, and thus applies nothing ([`super::extensions::refill`]).
     /// - A voter without a leader that may have to report a committed index to a joining replica ([`super::extensions::barrier`]).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
+        if !self.log.has_unknown_kinds() {
+            return;
+        }
         let is_leader = matches!(self.role, Role::Leader(_));
-        let may_issue_barrier =
-            self.is_leaderless_voter() && self.configuration.is_in_every_quorum(self.node);
+        // A leader that is no voter cannot confirm a barrier either, while the quorum needs the joining replica.
+        let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
+        let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
+            && self.configuration.is_in_every_quorum(self.node);
         let has_removal_notice = self
             .lifecycle
             .removal_notices()
@@ -266,7 +271,7 @@ impl Group {
         let is_needed =
             is_leader || has_removal_notice || may_lead_without_state || may_issue_barrier;
         let is_readable = self.log.unreadable() <= self.log.applied();
-        if !is_needed || !is_readable || !self.log.has_unknown_kinds() {
+        if !is_needed || !is_readable {
             return;
         }
         if let Err(error) = self.log.learn_kinds(source) {
