@@ -1,11 +1,11 @@
-//! The rule for the peers with which an enrolled node exchanges Raft messages.
+//! Decides which peers a node accepts, so that a voter that has lost its disk cannot return under its old id.
 //!
-//! A cluster's directory, which is its metadata group, permanently binds each node id to one incarnation: the random id of
-//! a data directory. A node that has stored this binding is *enrolled*. An enrolled node admits only peers that the same
-//! directory has bound. It therefore never counts a voter that has lost its disk, which is what Raft assumes.
+//! Raft assumes that a voter never loses its disk. A group cannot check this on its own: two initial members that have lost their
+//! disks look exactly like two initial members of a new group.
 //!
-//! A Raft group cannot detect this on its own: two initial members that have lost their disks look exactly like two initial members
-//! of a new group.
+//! A cluster therefore registers its nodes in a metadata group, called the *directory*. Each node's disk has a random id, its
+//! *incarnation*. The directory permanently binds each node id to one incarnation. A node that has stored its binding is
+//! *enrolled*, and admits only peers that the same directory has bound.
 //!
 //! Both ends of a connection check their peer in the handshake. `docs/internals/cluster.md#enrolment` lists which connections
 //! are checked, and which peers are admitted.
@@ -15,7 +15,7 @@ use std::num::NonZeroU64;
 
 use crate::types::NodeId;
 
-/// The enrolments that a node knows of. The list may lack recent ones.
+/// A node's copy of the directory's bindings. It may lack recent ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roster {
     directory: NonZeroU64,
@@ -59,7 +59,7 @@ impl Roster {
         known.is_some_and(|known| *known != incarnation)
     }
 
-    /// Checks whether a peer may connect. `directory` is the directory that enrolled the peer, according to the peer.
+    /// Checks whether a peer may connect. `directory` is the id of the directory by which the peer claims to be enrolled.
     ///
     /// A listed peer is admitted even if it names no directory: it was enrolled while it was running, and may not know that yet.
     pub fn admit(

@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 pub const IDLE_ITEMS: usize = 64;
 
 /// A queue with many producers and one consumer, its *owner*. While the owner sleeps, another thread can *borrow* the mailbox
-/// and take the items in its place.
+/// and process the items itself, which saves a thread wake-up.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     state: Mutex<State<T>>,
@@ -48,7 +48,7 @@ pub struct Weight {
 
 impl Weight {
     /// Returns the sum of both weights if it is within `limit`. If `self` has no bytes, the byte limit is ignored, so that an
-    /// oversized item is not refused for ever.
+    /// oversized item is accepted eventually.
     fn with(self, other: Self, limit: Self) -> Option<Self> {
         let sum = Self {
             count: self.count + other.count,
@@ -196,7 +196,7 @@ impl<T> Mailbox<T> {
         is_wanted(&state.items) && Self::swap_items(&mut state, items)
     }
 
-    /// Ends a borrow. The owner wakes if it has anything to do.
+    /// Ends a borrow. The owner wakes if `has_work` is set, its deadline has passed, items are queued, or the mailbox is closed.
     pub(crate) fn give_back(&self, has_work: bool) {
         let mut state = self.state.lock();
         let previous_owner = std::mem::replace(&mut state.owner, Owner::Asleep);
@@ -287,9 +287,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_owner_returns_only_after_the_borrower_and_with_what_that_has_left() {
-        // Without a deadline an item ends the owner's wait. With one, the deadline passes during the borrow.
-        for (timeout, left) in [(None, vec![2]), (Some(Duration::from_millis(5)), vec![])] {
+    fn the_owner_sleeps_during_a_borrow_and_then_takes_the_remaining_items() {
+        // Without a deadline, a remaining item wakes the owner. With a deadline, the owner wakes because it has passed meanwhile.
+        for (timeout, remaining) in [(None, vec![2]), (Some(Duration::from_millis(5)), vec![])] {
             let mailbox = Mailbox::default();
             assert!(!mailbox.borrow(), "its owner is awake");
             let (returned, returns) = std::sync::mpsc::channel();
@@ -307,16 +307,16 @@ mod tests {
                 }
                 returns.try_iter().for_each(drop);
                 mailbox.push(1).expect("open");
-                let early = returns.recv_timeout(Duration::from_millis(50)).ok();
-                let (is_lent_twice, mut taken) = (mailbox.borrow(), Vec::new());
+                let during_borrow = returns.recv_timeout(Duration::from_millis(50)).ok();
+                let (is_borrowed_twice, mut taken) = (mailbox.borrow(), Vec::new());
                 mailbox.take_if(&mut taken, |_| true);
-                mailbox.push_all(left.clone()).expect("open");
+                mailbox.push_all(remaining.clone()).expect("open");
                 mailbox.give_back(false);
-                let late = returns.recv_timeout(Duration::from_secs(120)).ok();
+                let after_borrow = returns.recv_timeout(Duration::from_secs(120)).ok();
                 mailbox.close();
                 assert_eq!(
-                    (early, is_lent_twice, taken, late),
-                    (None, false, vec![1], Some(left))
+                    (during_borrow, is_borrowed_twice, taken, after_borrow),
+                    (None, false, vec![1], Some(remaining))
                 );
             });
         }

@@ -60,16 +60,16 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. Called from a shard's loop, so it
-    /// must not block.
+    /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. Called from a shard (an event loop that
+    /// runs many groups), so it must not block.
     #[doc(hidden)]
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         let _ = group;
         0
     }
 
-    /// Returns the size below which a snapshot is small. Many small snapshots are written or restored at once, on threads in
-    /// addition to [`crate::config::Config::snapshot_threads`]. Zero leaves all work to the regular threads.
+    /// Returns the size below which a snapshot counts as small. The engine writes or restores many small snapshots concurrently,
+    /// on threads in addition to [`crate::config::Config::snapshot_threads`]. Zero disables these extra threads.
     #[doc(hidden)]
     fn small_snapshot_bytes(&self) -> u64 {
         0
@@ -90,8 +90,8 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Whether [`StateMachine::try_apply`] and the host's event sink may be called on any thread, including those of an async
-    /// runtime. If true, a caller of the host runs an idle shard on its own thread.
+    /// Whether [`StateMachine::try_apply`] and the host's event handler may be called on any thread, including those of an async
+    /// runtime. If true, a thread that submits a request to an idle shard may run that shard itself.
     #[doc(hidden)]
     fn runs_on_any_thread(&self) -> bool {
         false

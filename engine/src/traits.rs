@@ -1,6 +1,7 @@
 //! The engine's interfaces to the log and the network: [`Log`], [`Transport`], and the observers through which they call back.
 //!
-//! A *shard* is an event loop that runs many groups. A *quiesced* group is idle, and sends no heartbeats.
+//! A *shard* is an event loop that runs many groups. A *quiesced* group is idle, and sends no heartbeats. A group's *description*
+//! is the metadata that the engine stores with its log, such as the membership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -158,13 +159,14 @@ pub trait Log: Send + Sync + 'static {
         self.room() != Room::Full
     }
 
-    /// Whether a full disk still has reserved space for a few small entries.
+    /// Whether the disk, although it is full, still has reserved space for a few small entries.
     #[doc(hidden)]
     fn has_reserve(&self) -> bool {
         false
     }
 
-    /// Whether a full disk still takes the entries of this group, because its quorum needs them to free space.
+    /// Whether the log accepts this group's entries although the disk is full. The group's quorum then needs this replica, to
+    /// commit the entries that free space.
     #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {
         false
@@ -179,7 +181,7 @@ pub trait LogObserver: Send + Sync + 'static {
     /// All batches of `shard` up to `ticket` are on stable storage.
     fn on_durable(&self, shard: u32, ticket: u64);
 
-    /// Like [`Self::on_durable`], from a writer that is otherwise idle. The observer may do brief work, and may append.
+    /// Like [`Self::on_durable`], but called when the writer is otherwise idle. The observer may do brief work, and may append.
     #[doc(hidden)]
     fn run_durable(&self, shard: u32, ticket: u64) {
         self.on_durable(shard, ticket);
@@ -192,7 +194,7 @@ pub trait LogObserver: Send + Sync + 'static {
     /// indexes.
     fn on_reclaimed(&self, group: GroupId, index: Index);
 
-    /// The log cannot read a range of the group's entries that ends at `index`, although it must keep them. Until they are
+    /// The log cannot read some of the group's entries that are not compacted yet. `index` is the last of them. Until they are
     /// compacted, the log cannot free the space of later entries of any group. The call is repeated for as long as this lasts.
     fn on_unreadable(&self, group: GroupId, index: Index);
 }
@@ -284,16 +286,17 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether this node may replace the member with the same id at `address`, because no process with that id runs there. Never
-    /// blocks: false can also mean that the check is not finished, so the caller asks again later. If the node was explicitly told
-    /// to join, an address that does not respond also counts as vacant.
+    /// Whether this node may replace the member that has the same id and is recorded at `address`. That is allowed if no process
+    /// with this id runs there. If an operator has told the node to join, an address that does not respond also counts as vacant.
+    ///
+    /// The call never blocks. False can also mean that the check is not finished, so the caller asks again later.
     #[doc(hidden)]
     fn may_displace(&self, _address: &PeerAddress, _is_join_requested: bool) -> bool {
         true
     }
 
-    /// Returns the connected peers that send a frame or a ping in each [`PULSE_PERIOD`], each with a counter that changes with
-    /// every frame.
+    /// Returns a counter for each connected peer that sends a frame or a ping in every [`PULSE_PERIOD`]. The counter changes with
+    /// every frame, so an unchanged counter reveals a silent peer.
     #[doc(hidden)]
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         BTreeMap::new()
@@ -307,11 +310,11 @@ pub trait Transport: Send + Sync + 'static {
     /// in order. It keeps a working connection.
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>);
 
-    /// Stops dialling a peer that no group of this node lists. An existing connection stays open until it ends, because the peer
-    /// may still ask whether it was removed.
+    /// Stops dialling a peer that is no longer a member of any group on this node. An existing connection stays open until it
+    /// ends, because the peer may still ask whether it was removed.
     fn forget_peer(&self, node: NodeId);
 
-    /// Adds a tentative address for a peer that no group lists yet. The address is used until it fails once.
+    /// Adds a tentative address for a peer that is not yet a member of any group on this node. The address is used until it fails.
     fn introduce_peer(&self, node: NodeId, address: PeerAddress);
 
     /// Sets the observer that receives messages and connection events, and starts the transport.
@@ -349,7 +352,7 @@ pub trait TransportObserver: Send + Sync + 'static {
     /// Receives validated messages from one peer. In each, `from` is the connection's peer and `to` is this node.
     fn on_messages(&self, envelopes: Vec<Envelope>);
 
-    /// Like [`Self::on_messages`], from a caller that holds no lock. The observer may do brief work, and may call the transport.
+    /// Like [`Self::on_messages`], but called without any lock held. The observer may do brief work, and may call the transport.
     #[doc(hidden)]
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         self.on_messages(envelopes);

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_begins_at_a_page_however_it_grows() {
+    fn content_stays_page_aligned_as_the_buffer_grows() {
         let mut buffer = PageBuffer::default();
         let mut expected = Vec::new();
         for round in 0..2 {

@@ -36,8 +36,8 @@ pub enum Error {
         found: u32,
         known: u32,
     },
-    /// The snapshots belong to another log, which is gone, so this node has lost its votes. Restore that log, or delete the
-    /// snapshot directory and let the node rejoin its groups.
+    /// The snapshots belong to another log, as its random id (incarnation) shows. That log is gone, so this node has lost its
+    /// votes. Restore that log, or delete the snapshot directory and let the node rejoin its groups.
     #[error(
         "the snapshots belong to a log with incarnation {found:016x}, this one has {expected:016x}"
     )]
@@ -59,11 +59,11 @@ pub enum Error {
     #[error("{} is not a log directory: that of a node is `log` in its data directory", dir.display())]
     NotALog { dir: PathBuf },
     /// Bytes that are known to have been durable fail their checksum. Nothing was changed. [`repair`](crate::repair) quarantines
-    /// the affected groups, which then get their data back from their peers.
+    /// the affected groups: their replicas on this node stay out of elections, and get their data back from their peers.
     #[error(
         "segment {segment}: promised bytes at offset {offset} are damaged, groups hurt: {} \
          (see `multiraft log repair`)",
-        names(groups)
+        format_groups(groups)
     )]
     Corrupt {
         segment: SegmentId,
@@ -77,20 +77,20 @@ pub enum Error {
     /// These groups may have lost data too, but the repair request omits them. Nothing was changed.
     #[error(
         "these groups may have lost something, and must be quarantined too: {}",
-        names(groups)
+        format_groups(groups)
     )]
     NotNamed { groups: Vec<GroupId> },
     /// The repair request names these groups, but they are intact (not "hurt"). Nothing was changed.
     #[error(
         "these groups have lost nothing, and must not be quarantined: {}",
-        names(groups)
+        format_groups(groups)
     )]
     NotHurt { groups: Vec<GroupId> },
     /// A segment that the last batch still needs is gone. Restore the file.
     #[error("segment {segment} is needed and missing")]
     MissingSegment { segment: SegmentId },
-    /// A segment file's length has changed since its creation. Batches may be lost, together with all evidence of them. Restore
-    /// the file. Otherwise the only safe course is to let the node rejoin its groups with an empty directory.
+    /// A segment file's length has changed since its creation. Batches may have been lost without a trace. Restore the file.
+    /// Otherwise the only safe course is to let the node rejoin its groups with an empty directory.
     #[error(
         "segment {segment}: the file has {bytes} bytes, and {} when it was made: restore it, or let the node \
          join its groups anew with an empty directory",
@@ -133,10 +133,10 @@ impl Error {
     }
 }
 
-fn names(groups: &[GroupId]) -> String {
+fn format_groups(groups: &[GroupId]) -> String {
     if groups.is_empty() {
         return "unknown".to_owned();
     }
-    let names: Vec<_> = groups.iter().map(ToString::to_string).collect();
-    names.join(", ")
+    let ids: Vec<_> = groups.iter().map(ToString::to_string).collect();
+    ids.join(", ")
 }

@@ -1,8 +1,8 @@
 //! Decides which thread runs the writer: the log's own thread, or a caller that waits for its append and finds the writer idle.
 //!
 //! ```text
-//! caller: put ─▶ writer idle: claim it, write until the own batch is durable ─▶ release ─┐
-//! caller: put ─▶ writer claimed: sleep until the own batch is durable                    │ if work remains
+//! caller: put ─▶ writer idle: claim it, write until its batch is durable ─▶ release ─────┐
+//! caller: put ─▶ writer claimed: sleep until its batch is durable                        │ if work remains
 //! thread: sleep ────────────────────────────────────────────── claim the writer ◀────────┘
 //! ```
 //! Invariants:
@@ -16,6 +16,9 @@
 //!
 //! A caller writes by itself because a lone append then needs no thread switch. The log's thread does not spin before it
 //! sleeps, because spinning is slower under light load on two cores.
+//!
+//! Each batch header records which earlier batch was durable. Recovery needs this *proof* to distinguish corruption from a write
+//! that a crash interrupted. The newest batch has no successor, so an idle log appends an empty batch as its proof.
 
 use std::time::Duration;
 
@@ -25,8 +28,7 @@ use super::waiting::{DurableSignal, Fenced};
 /// The delay before the thread tries again to get a segment from a full disk.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(100);
 
-/// The idle time after which the thread *proves* the newest batch. It writes an empty batch, whose header records that the
-/// previous one was durable.
+/// The idle time after which the log's thread writes an empty batch, as proof that the newest batch was durable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outcome of a turn, which is one attempt of the writer to write a batch.

@@ -2,14 +2,14 @@
 //! file exists for the one after that.
 //!
 //! Invariant: **new entries are accepted only while both files exist, or can be created without using
-//! [`Options::min_free_bytes`](crate::Options::min_free_bytes)**. Entries that were accepted before the disk filled up then fit
-//! into one file, and the other remains for hard states, truncations and compactions. Otherwise: 1. entries fill the last
-//! segment; 2. a compaction that would free ten segments is queued behind them; 3. the log waits for space until an operator
+//! [`Options::min_free_bytes`](crate::Options::min_free_bytes)**. If the disk fills up, the entries that were already accepted fit
+//! into one of the two files. The other file remains for hard states, truncations and compactions. Otherwise: 1. entries fill the
+//! last segment; 2. a compaction that would free ten segments is queued behind them; 3. the log waits for space until an operator
 //! deletes something.
 //!
-//! Further spares are deleted as soon as the [`Account`], which tracks the volume's free space, needs their space.
+//! The [`Account`] tracks the volume's free space. All spares but one are deleted as soon as other work needs their space.
 //!
-//! The background thread names each file and syncs the directory before it hands the file out, so rolling to the next segment
+//! The background thread gives each file its final name and syncs the directory in advance, so switching to the next segment
 //! costs the writer no I/O. A freed segment is renamed to `spare-N.seg`, and a spare to `<id>.seg`. A new file is created as
 //! `new.tmp`, and renamed once its length is synced.
 //!
@@ -39,7 +39,7 @@ pub(crate) struct Prepared {
     pub(crate) id: SegmentId,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) bytes: u64,
-    /// The offset from which the file's space is only reserved ([`DiskFile::written_bytes`]).
+    /// The offset from which the file's space is allocated but has never been written ([`DiskFile::written_bytes`]).
     pub(crate) written: u64,
 }
 
@@ -76,7 +76,7 @@ pub(crate) enum Reuse {
 pub(crate) enum PoolStatus {
     /// The next segment and one spare exist, and no more are wanted.
     Complete,
-    /// Further spares exist or are wanted, so the free space must be watched.
+    /// The required files exist. Optional spares exist or are wanted too, so the free space must be checked periodically.
     Optional,
     /// A spare was made, and the next round may make another.
     Growing,
@@ -86,9 +86,10 @@ pub(crate) enum PoolStatus {
 
 /// The state that the writer shares with the background thread. Its lock is never held during I/O.
 struct WorkQueue {
+    /// The prepared next segment.
     ready: Option<Prepared>,
     /// The id to prepare next.
-    wanted: SegmentId,
+    next_id: SegmentId,
     /// The freed segments that wait to be recycled, with the lengths of their files.
     retired: Vec<(SegmentId, u64, Reuse)>,
     index_files: Vec<QueuedIndexFile>,
@@ -103,7 +104,7 @@ struct WorkQueue {
 struct FilePool {
     spares: Vec<String>,
     next_spare: u64,
-    /// The number of claims that the account had refused at the last round.
+    /// The account's count of refused space requests at the last round. An increase means that the spares' space is needed.
     refusals: u64,
     /// The segments that have an index file.
     indexed: BTreeSet<SegmentId>,
@@ -117,12 +118,13 @@ pub(crate) struct ExistingFiles {
     pub(crate) indexed: BTreeSet<SegmentId>,
 }
 
-/// The prepared segment and the spares.
+/// The files that are kept ready for the writer: the next segment and the spares.
 pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
     incarnation: u64,
     segment_bytes: u64,
     max_spares: usize,
+    /// The number of spares to create in advance.
     preallocated: usize,
     pub(crate) account: Arc<Account>,
     queue: Mutex<WorkQueue>,
@@ -134,13 +136,13 @@ pub(crate) struct Reserve {
 }
 
 impl Reserve {
-    /// Creates the reserve from the files that recovery has found. `wanted` is the id after the active segment's.
+    /// Creates the reserve from the files that recovery has found. `next_id` is the id after the active segment's.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         incarnation: u64,
         options: &crate::Options,
         existing: ExistingFiles,
-        wanted: SegmentId,
+        next_id: SegmentId,
     ) -> Self {
         let ExistingFiles {
             spares,
@@ -149,17 +151,17 @@ impl Reserve {
         } = existing;
         let numbers = spares.iter().filter_map(|name| spare_number(name));
         let next_spare = numbers.max().map_or(0, |n| n + 1);
-        let gauge = Arc::clone(&disk);
+        let measured_disk = Arc::clone(&disk);
         Self {
             disk,
             incarnation,
             segment_bytes: options.segment_bytes,
             max_spares: (options.max_spares as usize).max(1),
             preallocated: (options.preallocated as usize).max(1),
-            account: Account::new(options.min_free_bytes, move || gauge.volume()),
+            account: Account::new(options.min_free_bytes, move || measured_disk.volume()),
             queue: Mutex::new(WorkQueue {
                 ready,
-                wanted,
+                next_id,
                 retired: Vec::new(),
                 index_files: Vec::new(),
                 spares: spares.len(),
@@ -198,15 +200,15 @@ impl Reserve {
         has_space
     }
 
-    /// Returns whether entries of this priority have space, according to the last measurement.
+    /// Returns whether there is space for entries of this priority, according to the last measurement.
     pub(crate) fn has_space_for(&self, priority: Priority) -> bool {
-        let ahead = {
+        let existing_files = {
             let queue = self.queue.lock();
             usize::from(queue.ready.is_some()) + queue.spares
         };
-        // Free space can stand in for files that the background thread has not created yet.
-        let missing = FILES_AHEAD.saturating_sub(ahead) as u64 * self.segment_bytes;
-        // After a failed creation it cannot: a quota or a lack of inodes makes less space usable than the disk reports.
+        // A missing file is acceptable if there is enough free space to create it.
+        let missing = FILES_AHEAD.saturating_sub(existing_files) as u64 * self.segment_bytes;
+        // That does not hold after a failed creation: a quota or a lack of inodes makes less space usable than the disk reports.
         let creation_failed = missing > 0 && self.creation_failed.load(Ordering::Relaxed);
         !creation_failed && self.account.fits(priority, missing)
     }
@@ -217,7 +219,7 @@ impl Reserve {
         queue.ready.is_some() && !queue.stopping && self.has_space.load(Ordering::Relaxed)
     }
 
-    /// Queues the file of a dead segment for reuse or deletion.
+    /// Queues the file of a freed segment for reuse or deletion.
     pub(crate) fn retire(&self, id: SegmentId, bytes: u64, reuse: Reuse) {
         self.queue.lock().retired.push((id, bytes, reuse));
         self.wake();
@@ -277,7 +279,7 @@ impl Reserve {
         {
             let mut queue = self.queue.lock();
             if let Some(ready) = queue.ready.take_if(|ready| ready.bytes >= min_bytes) {
-                queue.wanted = ready.id.next();
+                queue.next_id = ready.id.next();
                 drop(queue);
                 self.wake();
                 return Ok(ready);
@@ -286,7 +288,7 @@ impl Reserve {
         let mut pool = self.pool.lock();
         let (ready, id) = {
             let mut queue = self.queue.lock();
-            (queue.ready.take(), queue.wanted)
+            (queue.ready.take(), queue.next_id)
         };
         let next = match ready {
             Some(ready) if ready.bytes >= min_bytes => Ok(ready),
@@ -294,7 +296,7 @@ impl Reserve {
         };
         self.queue.lock().spares = pool.spares.len();
         let next = next?;
-        self.queue.lock().wanted = next.id.next();
+        self.queue.lock().next_id = next.id.next();
         self.wake();
         Ok(next)
     }
@@ -335,7 +337,7 @@ impl Reserve {
         };
         self.disk.rename(&spare, &id.file_name())?;
         let file = match self.disk.open_durable(&id.file_name()) {
-            // Otherwise each further attempt would use up another spare.
+            // The process is out of file descriptors or memory. The rename is undone, or each retry would use up another spare.
             Err(error) if is_shortage(&error) && spare != TMP => {
                 self.disk.rename(&id.file_name(), &spare)?;
                 pool.spares.push(spare);
@@ -408,12 +410,12 @@ impl Reserve {
     fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
         self.recycle_retired(pool)?;
         self.account.measure();
-        let wanted = {
+        let next_id = {
             let queue = self.queue.lock();
-            queue.ready.is_none().then_some(queue.wanted)
+            queue.ready.is_none().then_some(queue.next_id)
         };
         let fits = |priority| self.account.fits(priority, self.segment_bytes);
-        if let Some(id) = wanted {
+        if let Some(id) = next_id {
             if pool.spares.is_empty() && !fits(Priority::Entries) {
                 return Ok(PoolStatus::NoSpace);
             }
@@ -421,14 +423,15 @@ impl Reserve {
             self.queue.lock().ready = Some(next);
             self.account.measure();
         }
-        let is_wanted_back = self.delete_extra_spares(pool)?;
+        let is_space_needed = self.delete_extra_spares(pool)?;
+        // The empty arms go on to create a spare: the required first one, or an optional one while space is plentiful.
         match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => {
                 return Ok(PoolStatus::NoSpace);
             }
             0 => {}
             1 if self.preallocated == 1 => return Ok(PoolStatus::Complete),
-            count if count < self.preallocated && fits(Priority::Spare) && !is_wanted_back => {}
+            count if count < self.preallocated && fits(Priority::Spare) && !is_space_needed => {}
             _ => return Ok(PoolStatus::Optional),
         }
         self.create(self.segment_bytes)?;
@@ -440,12 +443,13 @@ impl Reserve {
 
     /// Deletes all spares but one if the account needs their space, and returns whether it does.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
-        let is_wanted = self.account.wants_spares(&mut pool.refusals);
-        while is_wanted && let [_, .., last] = &pool.spares[..] {
+        // `wants_spares` returns true if free space is low, or if a request for space was refused since the last round.
+        let is_space_needed = self.account.wants_spares(&mut pool.refusals);
+        while is_space_needed && let [_, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;
             pool.spares.pop();
         }
-        Ok(is_wanted)
+        Ok(is_space_needed)
     }
 
     /// Notifies the background thread that it has work.

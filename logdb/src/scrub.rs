@@ -1,7 +1,8 @@
 //! The background check after a crash, which verifies the segments that recovery did not read, while the log is in use.
 //!
 //! The check only counts corruption, and logs its segment, offset and groups. A read of a corrupt block fails anyway, and affects
-//! only its group. `multiraft log repair` quarantines that group once the node is stopped.
+//! only its group. To fix the log, an operator stops the node and runs `multiraft log repair`. The affected groups then get their
+//! data back from their peers.
 
 use std::io;
 use std::time::Duration;
@@ -39,11 +40,12 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
                 continue;
             }
         };
+        // Batch checksums depend on the generation, so that old data in a reused file is not mistaken for a batch.
         let generation = Generation {
             incarnation: shared.incarnation,
             segment: *id,
         };
-        let check = Check {
+        let check = SegmentCheck {
             file: file.as_ref(),
             generation,
         };
@@ -53,8 +55,8 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             if shared.state.lock().closing {
                 return;
             }
-            let (next, found) = check.batch(offset);
-            if let Err(damage) = found {
+            let (next, result) = check.batch(offset);
+            if let Err(damage) = result {
                 // The pages after a corrupt header are reported once, and not one by one.
                 let is_reported = is_boundary_lost && damage.is_boundary_lost;
                 is_boundary_lost = damage.is_boundary_lost;
@@ -81,12 +83,13 @@ struct Corruption {
     is_boundary_lost: bool,
 }
 
-struct Check<'a> {
+/// Verifies the batches of one segment file.
+struct SegmentCheck<'a> {
     file: &'a dyn DiskFile,
     generation: Generation,
 }
 
-impl Check<'_> {
+impl SegmentCheck<'_> {
     /// Verifies the batch at `offset`. Returns the next offset to check, and the result.
     fn batch(&self, offset: u64) -> (u64, Result<(), Corruption>) {
         let without_header = |what: String| Corruption {
@@ -108,13 +111,13 @@ impl Check<'_> {
             groups,
             is_boundary_lost: false,
         };
-        let found = match self.read(offset, header.padded_bytes()) {
+        let result = match self.read(offset, header.padded_bytes()) {
             Ok(bytes) => Batch::decode(&bytes.into(), self.generation)
                 .map(drop)
                 .map_err(|Damage { what, groups, .. }| damaged(what.to_owned(), groups)),
             Err(error) => Err(damaged(error.to_string(), Vec::new())),
         };
-        (offset + header.padded_bytes(), found)
+        (offset + header.padded_bytes(), result)
     }
 
     fn read(&self, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {

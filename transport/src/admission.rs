@@ -1,11 +1,12 @@
 //! Decides which nodes may connect and stay connected.
 //!
 //! A handshake proves an identity only at one moment. A peer can prolong its handshake, so the identity is verified again at
-//! the end, and each connection then watches [`Admission::revoked`]. An introduction needs no watch, because it ends with its
-//! handshake.
+//! the end. Each connection then watches [`Admission::revoked`]. A connection that only announces an address needs no watch,
+//! because it ends with its handshake.
 //!
-//! A node is *enrolled* when the cluster's directory has bound its id to its incarnation (the random id of its disk). The
-//! *roster* lists these bindings. An enrolled node exchanges Raft traffic only with peers that its roster admits.
+//! A cluster registers its nodes in a metadata group, the *directory*. A node is *enrolled* once the directory has bound its id to
+//! its *incarnation*, the random id of its disk. The *roster* lists these bindings. An enrolled node exchanges Raft traffic only
+//! with peers that its roster admits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,12 +36,17 @@ const MAX_KNOWN_PEERS: usize = 1024;
 /// The admission state of a node: the refused nodes, the roster, and the addresses of admitted peers.
 pub struct Admission {
     refused: watch::Sender<BTreeSet<NodeId>>,
-    known: Mutex<BTreeMap<NodeId, IpAddr>>,
+    /// The IP address from which each peer completed its last handshake.
+    peer_ips: Mutex<BTreeMap<NodeId, IpAddr>>,
     /// `None`: this node is not enrolled.
     roster: watch::Sender<Option<Roster>>,
+    /// The addresses of the enrolled nodes.
     pub(crate) book: AddressBook,
+    /// Chooses between TLS and plain TCP for outgoing connections.
     pub(crate) dialler: Dialler,
+    /// Idle connections that peers have opened in advance, in case they cannot be dialled.
     pub(crate) standbys: Standbys,
+    /// Detects another process that runs under this node's id.
     pub(crate) twin: Twin,
     /// When this node last met an enrolled peer without being enrolled.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
@@ -52,7 +58,7 @@ impl Admission {
     pub(crate) fn new(refused: &[NodeId]) -> Self {
         Self {
             refused: watch::Sender::new(refused.iter().copied().collect()),
-            known: Mutex::default(),
+            peer_ips: Mutex::default(),
             roster: watch::Sender::default(),
             book: AddressBook::default(),
             dialler: Dialler::default(),
@@ -73,7 +79,7 @@ impl Admission {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
 
-    /// Whether the node offers and keeps [standby connections](crate::standby).
+    /// Whether the node uses [standby connections](crate::standby). It does if it is enrolled, or listens on etcd peer URLs.
     pub(crate) fn has_standbys(&self) -> bool {
         self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
     }
@@ -107,10 +113,11 @@ impl Admission {
     }
 
     pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {
-        self.known.lock().retain(|node, _| !nodes.contains(node));
+        self.peer_ips.lock().retain(|node, _| !nodes.contains(node));
         self.refused.send_replace(nodes);
     }
 
+    /// Fails if `node` is refused, or if this process refuses all peers because another process owns its node id.
     pub(crate) fn check(&self, node: NodeId) -> Result<(), Error> {
         if self.refused.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
@@ -133,23 +140,23 @@ impl Admission {
         self.check(node)
     }
 
-    /// Whether a connection uses a peer URL without TLS. With TLS, the chain is never empty.
+    /// Whether a connection has no TLS, and this node has a listener that allows that. With TLS, the chain is never empty.
     fn is_plain(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.is_empty() && self.dialler.ports.has_plain()
     }
 
     /// Records the IP address at which a handshake with `node` has succeeded.
     pub(crate) fn on_authenticated(&self, node: NodeId, address: IpAddr) {
-        let mut known = self.known.lock();
-        if known.len() < MAX_KNOWN_PEERS || known.contains_key(&node) {
-            known.insert(node, address.to_canonical());
+        let mut peer_ips = self.peer_ips.lock();
+        if peer_ips.len() < MAX_KNOWN_PEERS || peer_ips.contains_key(&node) {
+            peer_ips.insert(node, address.to_canonical());
         }
     }
 
     /// Whether any peer completed its last handshake from this address.
     pub(crate) fn is_known(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
-        self.known.lock().values().any(|known| *known == address)
+        self.peer_ips.lock().values().any(|ip| *ip == address)
     }
 
     /// Waits until `node` is refused or its `chain` no longer verifies, and returns the reason.
@@ -162,6 +169,7 @@ impl Admission {
         let mut refused = self.refused.subscribe();
         tokio::select! {
             _ = refused.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
+            // This process has found another one that owns its node id, and closes all connections.
             error = self.twin.yielded() => error,
             error = wait_until_invalid(credentials, chain), if !self.is_plain(chain) => error,
         }
@@ -184,8 +192,8 @@ async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'
     }
 }
 
-/// Returns when a certificate is outside its validity period. Between two reloads of the files, only the time can invalidate a
-/// chain. Verifying the signatures of all connections at each check would take most of an idle node's CPU time.
+/// Waits until a certificate is outside its validity period. Between two reloads of the certificate files, only expiry can
+/// invalidate a chain. Verifying all signatures at each check would take most of an idle node's CPU time.
 async fn wait_until_expired(chain: &[CertificateDer<'_>]) {
     let is_current = |certificate: &CertificateDer<'_>| {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())

@@ -9,9 +9,10 @@
 //! 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them arrive too late, and every group that this node leads elects
 //! another leader.
 //!
-//! A full control lane still accepts one *wake-up call* of each group. That message ends a replica's quiescence, and is sent only
-//! once. Otherwise: 1. a leader quiesces its followers; 2. it steps down while the lane to one of them is full; 3. that follower
-//! stays quiesced, although the group has no leader.
+//! An idle group can *quiesce*: it stops its heartbeats and election timers. A *wake-up call* is the message that ends this state,
+//! and it is sent only once. A full control lane therefore still accepts one wake-up call of each group. Otherwise: 1. a leader
+//! quiesces its followers; 2. it steps down while the lane to one of them is full; 3. that follower stays quiesced, although the
+//! group has no leader.
 //!
 //! Raft tolerates reordered messages as it tolerates lost ones. The appends of a group still keep their order, because a follower
 //! rejects an append that overtakes another, and the leader then resends both.
@@ -63,8 +64,8 @@ struct Fifo {
 #[derive(Debug, Default)]
 struct Backlogs {
     by_group: BTreeMap<GroupId, Fifo>,
-    /// The round-robin order of the groups. A backlog may start only when the data lane's `taken` has reached the stored
-    /// number, because the group's earlier small messages must be sent first.
+    /// The round-robin order of the groups. Each group has the value that the data lane's `taken` must reach before its backlog
+    /// may start, because the group's earlier small messages must be sent first.
     turns: VecDeque<(GroupId, u64)>,
     bytes: usize,
     /// Whether the last frame skipped the backlogs in favour of small appends.
@@ -72,24 +73,24 @@ struct Backlogs {
 }
 
 impl Backlogs {
-    fn push(&mut self, item: Item, bytes: usize, after: u64) {
+    fn push(&mut self, item: Item, bytes: usize, start_at: u64) {
         let backlog = self.by_group.entry(item.group).or_default();
         if backlog.items.is_empty() {
-            self.turns.push_back((item.group, after));
+            self.turns.push_back((item.group, start_at));
         }
         backlog.push(item, bytes);
         self.bytes += bytes;
     }
 
     fn pop(&mut self, small_taken: u64) -> Option<(Item, usize)> {
-        let &(group, after) = self.turns.front().filter(|turn| turn.1 <= small_taken)?;
+        let &(group, start_at) = self.turns.front().filter(|turn| turn.1 <= small_taken)?;
         self.turns.pop_front();
         let backlog = self.by_group.get_mut(&group)?;
         let (item, bytes) = backlog.pop()?;
         if backlog.items.is_empty() {
             self.by_group.remove(&group);
         } else {
-            self.turns.push_back((group, after));
+            self.turns.push_back((group, start_at));
         }
         self.bytes -= bytes;
         Some((item, bytes))
@@ -171,8 +172,8 @@ impl Queue {
             let next = self.data.items.front();
             fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
         }
-        // A frame is delivered only when it has arrived completely. While small appends flow, every second frame therefore skips
-        // the backlogs.
+        // A frame is delivered only when it has arrived completely, so a large message delays the small appends in its frame. While
+        // small appends flow, every second frame therefore skips the backlogs.
         let backlogs = &mut self.backlogs;
         backlogs.skipped_last_frame =
             backlogs.bytes > 0 && self.data.taken > before && !backlogs.skipped_last_frame;
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn small_data_overtakes_the_backlogs_of_other_groups_which_take_turns() {
+    fn small_messages_overtake_backlogs_and_backlogs_are_served_round_robin() {
         let config = config(1 << 20, 1 << 20);
         let mut queue = Queue::default();
         for group in [1, 1, 1, 2] {
@@ -282,7 +283,7 @@ mod tests {
     #[test]
     fn each_group_keeps_its_order_and_no_frame_is_empty_while_data_waits() {
         let (config, mut rng) = (config(1, usize::MAX), SmallRng::seed_from_u64(1));
-        let (mut queue, mut sent, mut left) = (Queue::default(), Vec::new(), Vec::new());
+        let (mut queue, mut sent, mut dequeued) = (Queue::default(), Vec::new(), Vec::new());
         while sent.len() < 2000 || queue.bytes() > 0 {
             if sent.len() < 2000 && rng.random_ratio(3, 5) {
                 let bytes = if rng.random_ratio(1, 8) {
@@ -300,12 +301,12 @@ mod tests {
             } else if queue.bytes() > 0 {
                 let frame = queue.take(FRAME);
                 assert!(!frame.is_empty());
-                left.extend(frame.iter().map(|item| (item.group, item.term)));
+                dequeued.extend(frame.iter().map(|item| (item.group, item.term)));
             }
         }
         sent.sort_unstable();
-        left.sort_by_key(|(group, _)| *group);
-        assert_eq!(left, sent);
+        dequeued.sort_by_key(|(group, _)| *group);
+        assert_eq!(dequeued, sent);
     }
 
     #[test]
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_refuses_and_leaves_room_in_the_other() {
+    fn a_full_lane_refuses_messages_without_affecting_the_other_lane() {
         let config = config(64, 500);
         let mut queue = Queue::default();
         queue.push(proposal(1, 400), &config).expect("room");
@@ -336,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_takes_one_wake_up_call_of_each_group_behind_its_other_messages() {
+    fn a_full_control_lane_still_appends_one_wake_up_call_per_group() {
         let (config, mut queue) = (config(64, 1), Queue::default());
         for _ in 0..2 {
             queue.push(heartbeat(1), &config).expect("room");

@@ -11,7 +11,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 pub struct Throttle(Mutex<(Option<Instant>, u64)>);
 
 impl Throttle {
-    /// Counts one occurrence. If the message should be logged, returns the number of occurrences since it was last logged.
+    /// Counts one occurrence. Returns `None` if the message must be suppressed, and otherwise the number of occurrences since it
+    /// was last logged.
     pub fn pass(&self) -> Option<u64> {
         self.pass_at(Instant::now())
     }
@@ -32,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_message_stands_for_all_since_the_last() {
+    fn suppressed_occurrences_are_counted_in_the_next_message() {
         let (throttle, now) = (Throttle::default(), Instant::now());
         let passed = [now, now, now, now + PERIOD].map(|at| throttle.pass_at(at));
         assert_eq!(passed, [Some(1), None, None, Some(3)]);

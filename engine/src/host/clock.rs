@@ -2,9 +2,9 @@
 //!
 //! This work has its own thread, because a state machine may inspect thousands of groups in each call.
 //!
-//! A command is proposed only after a read index has shown that the group still has its quorum. Otherwise: 1. a leader loses
-//! its quorum, and a client's lease expires because it cannot be renewed; 2. the leader logs the expiry; 3. the quorum returns,
-//! elects the same node, and commits that entry.
+//! A command is proposed only after a read index request (thesis §6.4) has shown that the group still has its quorum.
+//! Otherwise: 1. a leader loses its quorum, and a client's lease expires because it cannot be renewed; 2. the leader logs the
+//! expiry; 3. the quorum returns, elects the same node, and commits that entry.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -48,22 +48,27 @@ impl<M: StateMachine> Inner<M> {
         while !self.stopping.load(Ordering::Acquire) {
             let interval_start = Instant::now();
             self.propose_for_one_interval(&mut unconfirmed);
-            balancer.rebalance(self);
+            balancer.rebalance(self); // moves groups from the busiest shard (event loop) to the least busy one
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
             if now - interval_start > STALL_THRESHOLD || !has_space {
-                // Restart the leaders' timeouts, such as those of leases.
-                self.leading.begin_anew(); // clients could not write, as if there had been no leader
+                // Clients could not write during this interval, so they could not renew their leases. Such timeouts are measured
+                // from the start of the leadership, which is therefore reset to the current time.
+                self.leading.begin_anew();
                 continue;
             }
             let commands = self.parts.machine.on_time(&self.leading);
             for group_commands in commands.chunk_by(|one, next| one.0 == next.0) {
-                unconfirmed.extend(self.confirm(group_commands, now));
+                unconfirmed.extend(self.request_read_index(group_commands, now));
             }
         }
     }
 
     /// Requests the read index for the commands of one group.
-    fn confirm(&self, commands: &[(GroupId, Bytes)], requested_at: Instant) -> Option<Unconfirmed> {
+    fn request_read_index(
+        &self,
+        commands: &[(GroupId, Bytes)],
+        requested_at: Instant,
+    ) -> Option<Unconfirmed> {
         let (group, (sender, read)) = (commands.first()?.0, oneshot::channel());
         self.push_machine_request(group, ShardInput::Read(group, sender));
         Some(Unconfirmed {
@@ -96,6 +101,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them.
     fn propose_confirmed(&self, confirmed: &mut Unconfirmed) {
+        // The start of this node's current leadership, or `None` if it does not lead.
         let since = self.leading.since(confirmed.group);
         if since.map_or(confirmed.was_leading, |since| {
             since > confirmed.requested_at

@@ -14,7 +14,7 @@ use crate::types::{GroupId, NodeId};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The ticks within which a live peer responds to a heartbeat.
 const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
-/// The polls after which a transfer is requested again, because a leader aborts a transfer after an election timeout.
+/// The number of polls after which a transfer is requested again. A leader aborts a transfer after an election timeout.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
@@ -31,8 +31,8 @@ pub struct HandedOver {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Asks to get back the leadership of the groups whose preferred leader is this node, for example once its disk has free
-    /// space again. Does nothing on a drained node. After a restart, a node makes these requests automatically.
+    /// Requests the leadership of the groups whose preferred leader is this node, for example once its disk has free space again.
+    /// Does nothing after [`Host::drain`]. After a restart, a node makes these requests automatically.
     pub fn lead_again(&self) {
         let is_drained = self.inner.is_drained.lock();
         if !*is_drained {
@@ -71,17 +71,17 @@ impl<M: StateMachine> Host<M> {
         timeout: Duration,
     ) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
-            return HandedOver::default(); // a failed node is silent, so its peers have elected other leaders
+            return HandedOver::default(); // the log has failed and the node is silent, so its peers have elected other leaders
         }
-        self.give_way();
+        self.give_way(); // otherwise this node would request the leaderships back
         let mut attempt = 0;
         let mut moved = 0;
         // The groups that are still led. The value is the reason why no transfer is possible, or `None` during a transfer.
         let mut kept = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls = 0;
-        // An empty list queries all groups. Only the first and the final polls do that, because it is too expensive to query ten
-        // thousand groups 50 times a second.
+        // `status` queries all groups if this list is empty. Only the first and the final polls do that, because it is too
+        // expensive to query ten thousand groups 50 times a second.
         let mut still_led = Vec::new();
         let mut has_waited = false;
         let transfers = async {
@@ -99,6 +99,7 @@ impl<M: StateMachine> Host<M> {
                     let target = transfer_target(status, &is_eligible, attempt);
                     let was_unreachable =
                         previously_kept.get(&status.group) == Some(&Some(NO_REACHABLE_VOTER));
+                    // A transfer is requested at the start of each attempt, and as soon as a voter becomes reachable.
                     if let Ok(target) = &target
                         && (polls == 0 || was_unreachable)
                     {

@@ -1,7 +1,8 @@
 //! Persistence (thesis §3.8): the writes that a replica asks for, and their completion.
 //!
-//! The core never waits for the disk. It numbers each write, and its driver reports the last durable number. A vote or an
-//! acknowledgement leaves only after the write that it depends on. A leader sends entries while it writes them (thesis §10.2.1).
+//! The Raft core never waits for the disk. It numbers each write and hands it to its caller, the *driver*, which reports the last
+//! durable number. A vote or an acknowledgement is sent only after the write that it depends on. A leader sends entries while it
+//! writes them (thesis §10.2.1).
 
 use super::candidate::OwnVote;
 use super::{Group, Role};
@@ -16,7 +17,7 @@ pub(super) struct Writes {
     pub hard_state: HardState,
     /// The number of the last write. The first write has number 1.
     pub last_number: u64,
-    /// The writes that are not durable yet, by rising number. None covers an entry beyond the log's end.
+    /// The writes that are not durable yet, in ascending order. Their `last` indexes never exceed the end of the log.
     pub pending: SmallQueue<PendingWrite>,
 }
 
@@ -42,6 +43,7 @@ impl Group {
         };
         let own_vote = self.take_own_vote();
         let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
+        // A candidate's own vote and an installed snapshot always need a write, whose completion triggers the next step.
         let is_needed = own_vote.is_some() || has_install;
         if !self.log.has_unwritten() && with_written_commit == self.writes.hard_state && !is_needed
         {
@@ -81,6 +83,7 @@ impl Group {
             }
         }
         if let Role::Leader(leader) = &mut self.role {
+            // Witnesses (voters without data) get an entry only after it is durable on the leader, so more may be sent now.
             leader.schedule_entries(&self.configuration.witnesses);
         }
         self.maybe_commit();
@@ -92,6 +95,7 @@ impl Group {
     }
 
     /// Returns a hard state whose commit index covers all applied entries, or `None` if the written one covers them already.
+    /// It is written at shutdown, so that the next start can apply these entries again even without a quorum.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
         (commit > self.writes.hard_state.commit).then_some(HardState {
@@ -109,6 +113,7 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
+        // The log now continues with the leader's entries, so the replica adopts the leader's record of terms (see `history.rs`).
         self.history.on_tail_replaced();
     }
 
@@ -123,7 +128,7 @@ impl Group {
             .is_some_and(|write| write.age >= limit)
     }
 
-    /// Whether the completion of the pending writes would commit, apply or send anything.
+    /// Whether the completion of the pending writes would commit, apply or send anything. If not, the driver may report it later.
     pub(crate) fn awaits_disk(&self) -> bool {
         let (durable, configuration) = (self.log.durable(), &self.configuration);
         durable < self.log.commit()

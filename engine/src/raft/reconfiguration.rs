@@ -15,7 +15,7 @@ use super::{Group, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::types::{Index, NodeId};
 
-/// The most entries that a learner may lag behind when it is promoted. It allows for the commits during the promotion itself.
+/// The maximum lag of a learner at its promotion, in entries. The margin allows for commits during the promotion itself.
 pub(super) const PROMOTION_LAG: u64 = 1000;
 
 impl Group {
@@ -44,6 +44,7 @@ impl Group {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
+        // A change that adds a member also records the id of the leader's data directory, if the group does not have it yet.
         let payload = self.with_own_incarnation(change).encode();
         let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);
@@ -91,10 +92,10 @@ impl Group {
         // A change must not switch a member from or to a witness by removing and adding it. Otherwise:
         // 1. The witness applies the change before the leader does.
         // 2. It receives further entries without their payloads, and treats them as complete.
-        let was_witness = &self.configuration.witnesses;
+        let current_witnesses = &self.configuration.witnesses;
         let switches_witness_role = |(id, member): (&NodeId, &Member)| {
             let is_witness = member.role == MemberRole::Witness;
-            self.configuration.contains(*id) && was_witness.contains(id) != is_witness
+            self.configuration.contains(*id) && current_witnesses.contains(id) != is_witness
         };
         if next.members.iter().any(switches_witness_role) {
             return Some(
@@ -112,7 +113,8 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A new voter can vote only after the group has confirmed a committed index for it, which is its barrier.
+        // A new voter may vote only after it has received a barrier: an index that the group has confirmed as committed. The group
+        // must remain able to confirm such indexes after this change.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -153,6 +155,7 @@ impl Group {
             _ if id == self.node => true,
             (Some(peer), _) => {
                 let holds_log =
+                    // The peer has the log if it is a voter already, or has nearly caught up.
                     self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
                 is_responsive(peer, since) && holds_log
             }
@@ -160,6 +163,7 @@ impl Group {
             (None, None) => false,
         };
         let is_available = |id| Some(is_available(id));
+        // `halves` are the two voter sets of a joint configuration.
         next.halves() == self.configuration.halves()
             || joint_vote(next.halves(), is_available) == VoteResult::Won
     }
@@ -182,7 +186,7 @@ impl Group {
         })
     }
 
-    /// Puts a configuration change into effect, when the apply stage reaches its entry.
+    /// Puts a configuration change into effect, when its entry is applied.
     pub(super) fn on_conf_change(&mut self, index: Index, change: &ConfChange) {
         if index <= self.membership.index {
             return; // a replay after a restart: the stored membership includes this change
@@ -194,6 +198,7 @@ impl Group {
                 tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
             }
         }
+        // The change records which command format this node supports. A joining node waits for that before its next step.
         if change.formats.contains_key(&self.node) {
             self.advance_join();
         }
@@ -201,14 +206,14 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
-        // The new membership may lack the digests of the group's initial members.
+        // The digests of the initial members identify the group's bootstrap. The new membership may lack them.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
-        // A returning replica can get a snapshot from before its removal, and must then follow all changes after that.
+        // This can move backwards: a re-added replica may get a snapshot from before its removal, and then applies later changes.
         self.applied_change = membership.index;
         self.membership = Arc::new(membership);
-        self.format.retry_ticks = 0;
-        self.wake_removed();
+        self.format.retry_ticks = 0; // a pending announcement of this node's command format may be repeated at once
+        self.wake_removed(); // removed peers get no further messages, so they must not stay in the idle (quiesced) state
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -234,7 +239,8 @@ impl Group {
             }
         }
         leader.schedule_for_all(Wanted::Entries);
-        // A transfer ends if its target has lost its vote, or has requested it as the preferred leader and no longer is that.
+        // A leadership transfer is cancelled if its target has lost its vote. A transfer that the preferred leader has requested is
+        // also cancelled if another node is preferred now.
         let preferred = self.membership.first_candidate(self.id.0);
         let is_requested_transfer = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {
@@ -249,6 +255,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
+        // The same check as in `change_refusal`. An empty change leaves the joint configuration.
         let can_issue_barriers = || {
             let next = self
                 .membership

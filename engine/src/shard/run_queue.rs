@@ -1,8 +1,8 @@
 //! Queues the frequent inputs of a turn (one iteration of the shard's loop), and runs them grouped by replica.
 //!
 //! The state of thousands of groups does not fit into the CPU cache. Each replica therefore handles all its inputs together, and
-//! its effects are collected right afterwards. The inputs of one replica keep their order. The queue runs before each infrequent
-//! input, so that such an input cannot overtake a queued one.
+//! its effects (messages, writes and so on) are collected right afterwards. The inputs of one replica keep their order. Rare kinds
+//! of input bypass the queue. The shard runs the queue before each of them, so that they cannot overtake a queued input.
 
 use bytes::Bytes;
 
@@ -77,6 +77,7 @@ impl<P, R> Replica<P, R> {
             Step::Propose(payload, waiter) => self.on_propose(turn, payload, waiter),
             Step::Read(waiter) => self.on_read(turn, waiter),
             Step::Message(envelope) => {
+                // The shard tracks leadership transfers, to balance the leaders over the nodes.
                 self.on_leadership_message(turn, &envelope);
                 self.on_message(turn, envelope);
             }
@@ -105,7 +106,7 @@ impl<P, R> Shard<P, R> {
         let mut queue = std::mem::take(&mut self.queue);
         queue.ranges.sort_by_key(|range| range.0);
         let mut remaining_groups = queue.ranges.chunk_by(|left, right| left.0 == right.0);
-        // The look-ups run three replicas ahead, because `Replicas::prefetch` already covers the next three.
+        // The table look-ups skip the first three groups, because `Replicas::prefetch` below covers the next three replicas.
         let mut groups_to_look_up = remaining_groups.clone().skip(3).map(|ranges| ranges[0].0);
         let mut ranges_done = 0_usize;
         for (nth, ranges) in remaining_groups.clone().enumerate() {
@@ -132,8 +133,8 @@ impl<P, R> Shard<P, R> {
             let steps = positions.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
-                replica.raft.reuse_effects(&mut self.turn.spare_effects);
-                replica.poll_write(&self.turn);
+                replica.raft.reuse_effects(&mut self.turn.spare_effects); // saves an allocation
+                replica.poll_write(&self.turn); // informs Raft if the replica's last write has become durable
                 steps.for_each(|step| replica.run_step(&mut self.turn, step));
                 finish(replica, &mut self.turn);
             } else {
@@ -155,6 +156,7 @@ impl<P, R> Shard<P, R> {
             Step::Read(waiter) => out
                 .reads
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
+            // A peer may be asking about a group that this node has left.
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
             Step::Tick => self.turn.clocks.remove(group),
             Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected

@@ -1,18 +1,19 @@
 //! Decides when a replica creates a snapshot and compacts its log, and installs the snapshots that a leader sends.
 //!
-//! A state machine that persists its own state usually needs only a **flush** before compaction, and no snapshot file. The only
-//! replica with data still writes a **fallback** file, because no peer could repair its state.
+//! A state machine that persists its own state usually needs only a **flush** before compaction, and no snapshot file. If its
+//! state becomes corrupt, a peer sends a snapshot. A group's only replica with data has no such peer. That replica therefore still
+//! writes a snapshot file, its **fallback**, from which it can rebuild its state.
 //!
 //! ```text
-//! enough entries are applied ─▶ Save (a file) or Keep (a flush) ─▶ Saved or Kept ─▶ the log is compacted
+//! enough entries are applied ─▶ a snapshot file is written, or the state is flushed ─▶ the log is compacted
 //! a peer needs compacted entries ─▶ a snapshot is created, unless one is recent enough ─▶ it is sent
-//! a snapshot arrives ─▶ the core accepts it ─▶ the log restarts after it, durably ─▶ Restore ─▶ Restored
+//! a snapshot arrives ─▶ the core accepts it ─▶ the log durably restarts after its last entry ─▶ the state is restored
 //! ```
-//! A snapshot must have the membership as of its last entry. None is therefore created while the core has a membership change
-//! that the state machine has not reached.
+//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while the core has a membership
+//! change that the state machine has not reached.
 //!
 //! The **core** is the replica's Raft state machine. The **apply stage** is the worker that applies committed entries. A
-//! **witness** is a voter without entry payloads or state.
+//! **witness** is a voter without entry payloads or state. A **turn** is one iteration of the shard's event loop.
 
 use super::fetches::Fetches;
 use super::membership::{AppendedChange, changed_nodes};
@@ -39,13 +40,13 @@ pub(super) struct Snapshots {
     newest: Option<Snapshot>,
     /// The index up to which the state machine has persisted its state.
     flushed_index: Index,
-    /// Whether a snapshot or a flush is in progress.
+    /// Whether a save, which is either a snapshot or a flush, is in progress.
     is_save_running: bool,
     /// The first tick in which a snapshot may be created.
     paused_until: u64,
     /// The bytes submitted to the apply stage since the last snapshot or flush.
     bytes_since_save: u64,
-    /// The most recent flush also deletes the snapshot files before this index.
+    /// The index before which the most recent flush task deletes the snapshot files.
     deletes_before: Index,
     /// The index that a snapshot must cover to be useful to a waiting peer.
     needed_by_peer: Index,
@@ -74,7 +75,7 @@ impl Snapshots {
         u32::from(self.is_save_running) + u32::from(self.is_restoring)
     }
 
-    /// Whether a snapshot has failed, and the next attempt waits for its tick.
+    /// Whether snapshots are paused at this tick, because the last attempt failed.
     pub fn is_paused(&self, tick: u64) -> bool {
         tick < self.paused_until
     }
@@ -203,6 +204,7 @@ impl<P, R> Replica<P, R> {
             ..
         } = self.snapshots;
         let durable_index = self.snapshots.durable_index();
+        // The last entry that cannot be read from disk, or zero. Only a compaction can remove such an entry.
         let unreadable = self.raft.log().unreadable();
         let is_log_long = submitted_index.0.saturating_sub(durable_index.0)
             >= turn.config.snapshot_entries
@@ -226,9 +228,11 @@ impl<P, R> Replica<P, R> {
         }
         let saves_by_flush = saves_by_flush();
         if is_needed_by_peer && (peer_has_priority || !is_compaction_due || !saves_by_flush) {
+            // A snapshot for a peer needs a free transfer slot and disk space.
             if self.reserve_transfer(turn) {
                 return self.save_reserved(turn);
             }
+            // The argument is the number of election timeouts within which the peer must have responded.
             if !self.live_peer_needs_snapshot(1) {
                 self.snapshots.needed_by_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
@@ -270,7 +274,8 @@ impl<P, R> Replica<P, R> {
     /// 3. No deletion or compaction shortens it.
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // `floor` is the free space below which work of a priority is refused. Client writes have the priority `Puts`.
+        // `floor` is the free space below which work of a priority is refused. Client writes (`Puts`) have a lower floor than
+        // optional files (`Spare`). The disk counts as almost full below the higher floor.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
             self.flush(turn, self.next_compacted_index());
@@ -351,11 +356,12 @@ impl<P, R> Replica<P, R> {
         snapshots
             .newest
             .take_if(|newest| newest.index < delete_before);
+        // `Keep` is the apply stage's flush task.
         let task = ApplyTask::Keep(self.group, index, delete_before);
         turn.out.apply.push(task);
     }
 
-    /// Creates a snapshot at an operator's request. If the newest file is already current, its idle time is reset.
+    /// Creates a snapshot at an operator's request. Also postpones the deletion of the newest file, which may be current already.
     pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
         self.retention.on_file_used(self.snapshots.index());
         self.save(turn);
@@ -389,7 +395,8 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Restarts the pending snapshot from the current state, now that a worker is ready. Returns false if none can start now.
+    /// Replaces the pending snapshot with one of the current state, because entries may have been applied while it waited for a
+    /// worker. Returns false if no snapshot can start now. The save counts as running in both cases, until the worker reports.
     fn restart_save(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_save_running = false;
         self.save(turn);
@@ -436,7 +443,7 @@ impl<P, R> Replica<P, R> {
         let end =
             Index((index.0).saturating_sub(retained_entries.unwrap_or(turn.config.retain_entries)));
         self.compact_when_unneeded(turn, end);
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // the turn must collect this replica's effects
         self.compact_unreadable(turn);
     }
 
@@ -472,6 +479,7 @@ impl<P, R> Replica<P, R> {
                 self.retention
                     .on_files_deleted(self.snapshots.deletes_before);
                 turn.emit_snapshots_deleted(group, &removed);
+                // Index zero means that the task only deleted files, unless no entry has been applied at all.
                 if index > Index::ZERO || self.raft.log().applying() == Index::ZERO {
                     self.compact_after_save(turn, index);
                 }
@@ -491,7 +499,7 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::Restored { snapshot, removed } => {
                 let index = snapshot.index;
                 self.retention.on_restore(index);
-                turn.peer_budget.account.on_installed(group);
+                turn.peer_budget.account.on_installed(group); // releases the disk space that was reserved for the restore
                 self.record_snapshot(snapshot);
                 turn.emit_snapshot_event(group, index, SnapshotEvent::Recovered);
                 turn.emit_snapshots_deleted(group, &removed);
@@ -553,6 +561,7 @@ impl<P, R> Replica<P, R> {
         } else if !matches!(envelope.message, Message::Propose { .. }) {
             self.step(turn, Input::Message(envelope));
         } else if !self.refuses_forwarded(turn, &envelope) {
+            // A follower has forwarded proposals. `pace` passes them to the core, or delays them under load.
             let bytes = envelope.message.payload_bytes();
             self.pace(turn, Input::Message(envelope), bytes);
         }
@@ -604,6 +613,7 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_answer));
+        // The stored metadata keeps the role and address with which the replica would rejoin its group automatically.
         write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
@@ -648,7 +658,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Makes a group's state durable, and compacts its log down to `retained_entries` applied entries. Entries that a live peer
-    /// still needs stay, within the node's budget for them. The next turn returns the effects.
+    /// still needs are kept, up to the node's limit for such entries. The next turn returns the effects.
     pub fn shorten_log(&mut self, group: GroupId, retained_entries: u64) {
         self.with_replica(group, |replica, turn| {
             replica.shorten_log(turn, retained_entries);

@@ -3,13 +3,13 @@
 //! ```text
 //! begin ─▶ 7-90-3.snap.tmp ─ write, sync ─▶ publish: rename, sync the directory ─▶ listed
 //!              │ any error, or dropped                                               │ remove_others
-//!              ▼                                                                     │ set_aside
+//!              ▼                                                                     │ set_aside (the file is corrupt)
 //!           deleted                                deleted, or 7-90.snap.damaged ◀───┘
 //! ```
 //! Invariants:
 //! - A listed file is synced, its name is durable, and its header and trailer were valid when it was listed.
-//! - A group's lock in `names` is held while its *final* (not temporary) file names change. `table` is held only briefly, and is
-//!   taken after `names`. Neither lock is held while file content is read or written.
+//! - A group's lock in `name_locks` is held while its *final* (not temporary) file names change. `table` is held only briefly,
+//!   and is locked second. Neither lock is held while file content is read or written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,13 +50,15 @@ struct Unfinished {
 #[derive(Default)]
 struct Table {
     listed_files: BTreeMap<(GroupId, Index), Listed>,
-    /// The index of each group's corrupt file that was set aside.
+    /// The index of each group's corrupt file, which was renamed and kept for diagnosis.
     damaged: BTreeMap<GroupId, Index>,
+    /// The temporary files, by the number in their names.
     unfinished: BTreeMap<u64, Unfinished>,
     /// The unlisted files that have a final name, because both the directory's sync and their deletion failed.
     stray: BTreeSet<(GroupId, Index)>,
-    /// The groups that have had a final file name since their last removal. A crash could bring such a name back.
-    named: BTreeSet<GroupId>,
+    /// The groups that have had a file with a final name since their last removal. Their removal must sync the directory, because
+    /// a crash could otherwise bring such a file back.
+    groups_with_files: BTreeSet<GroupId>,
     next_number: u64,
 }
 
@@ -81,8 +83,8 @@ pub(super) struct Files {
     pub(super) limits: Limits,
     pub(super) claims: SpaceClaims,
     pub(super) metrics: SnapshotMetrics,
-    /// Groups with different locks share the syncs of the directory.
-    names: [Mutex<()>; 61],
+    /// Striped locks, selected by group id. Groups with different locks can publish concurrently, and share a directory sync.
+    name_locks: [Mutex<()>; 61],
     table: Mutex<Table>,
 }
 
@@ -128,13 +130,13 @@ impl Files {
             limits,
             claims,
             metrics: SnapshotMetrics::default(),
-            names: std::array::from_fn(|_| Mutex::new(())),
+            name_locks: std::array::from_fn(|_| Mutex::new(())),
             table: Mutex::default(),
         }
     }
 
     fn lock_names(&self, group: GroupId) -> MutexGuard<'_, ()> {
-        self.names[group.0 as usize % self.names.len()].lock()
+        self.name_locks[group.0 as usize % self.name_locks.len()].lock()
     }
 
     /// Adds a complete and durable file to the list.
@@ -143,7 +145,7 @@ impl Files {
         let serial = table.number();
         let key = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
-        table.named.insert(header.group);
+        table.groups_with_files.insert(header.group);
         table.stray.remove(&key);
         table.listed_files.insert(
             key,
@@ -301,7 +303,7 @@ impl Files {
         }
         let from = temporary.name.as_deref().expect("published once");
         let name = Name::Complete(group, index).file_name();
-        self.table.lock().named.insert(group);
+        self.table.lock().groups_with_files.insert(group);
         self.disk.rename(from, &name)?;
         temporary.name = None;
         // Without this sync: 1. the log compacts the entries; 2. power fails; 3. the snapshot is gone too.
@@ -313,7 +315,7 @@ impl Files {
             }
             return Err(error.into());
         }
-        temporary.claim.on_finished();
+        temporary.claim.on_finished(); // releases the unused part of the reserved space
         self.list(header, Some(Arc::clone(&temporary.claim)));
         Ok(())
     }
@@ -355,7 +357,7 @@ impl Files {
 
     /// Records the group's corrupt file at `index`, and deletes its previous corrupt file.
     pub(super) fn keep_damaged(&self, group: GroupId, index: Index) {
-        self.table.lock().named.insert(group);
+        self.table.lock().groups_with_files.insert(group);
         let before = self.table.lock().damaged.insert(group, index);
         if let Some(before) = before.filter(|before| *before != index) {
             let name = Name::Damaged(group, before).file_name();
@@ -392,12 +394,12 @@ impl Files {
         if keep.is_none() {
             self.purge_group(group)?;
         }
-        let is_named = self.table.lock().named.contains(&group);
-        if is_named && keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
+        let had_final_name = self.table.lock().groups_with_files.contains(&group);
+        if had_final_name && keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
             self.disk.sync_dir()?;
         }
         if keep.is_none() {
-            self.table.lock().named.remove(&group);
+            self.table.lock().groups_with_files.remove(&group);
         }
         Ok(indexes)
     }

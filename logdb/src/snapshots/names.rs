@@ -29,14 +29,14 @@ impl Name {
         let group = GroupId(u32::try_from(numbers.next()?.ok()?).ok()?);
         let index = Index(numbers.next()?.ok()?);
         let number = numbers.next().transpose().ok()?;
-        let read = match (ending, number) {
+        let parsed = match (ending, number) {
             (COMPLETE, None) => Self::Complete(group, index),
             (DAMAGED, None) => Self::Damaged(group, index),
             (TEMPORARY, Some(number)) => Self::Temporary(group, index, number),
             _ => return None,
         };
         // Only the canonical spelling is accepted: no sign, no leading zeros, and no further parts.
-        (read.file_name() == name).then_some(read)
+        (parsed.file_name() == name).then_some(parsed)
     }
 
     /// Formats the file name.

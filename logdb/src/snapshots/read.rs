@@ -53,6 +53,7 @@ impl From<io::Error> for ReadError {
 /// An open file whose header, length and trailer are valid.
 pub(crate) struct Opened {
     pub(crate) header: Header,
+    /// The length of the file.
     pub(crate) bytes: u64,
     /// The checksum of the whole file, according to its trailer.
     pub(crate) checksum: u32,
@@ -172,7 +173,7 @@ impl Chunks {
 
 /// The position of a [`Reader`]. A snapshot's *parts* are the state, and then each file that accompanies it.
 enum Position {
-    /// Within a part, of whose current chunk this many bytes were returned.
+    /// Inside a part. The value is the number of bytes of the current chunk that were already returned.
     Part(usize),
     /// At the end of a part, before the file with this name.
     Before(String),
@@ -220,7 +221,7 @@ impl Reader {
     }
 }
 
-fn failed_before() -> io::Error {
+fn earlier_read_error() -> io::Error {
     let what = "the snapshot could not be read before";
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -241,7 +242,7 @@ impl io::Read for Reader {
                 }
                 Position::Part(_) => self.advance()?,
                 Position::Before(_) | Position::End => return Ok(0),
-                Position::Failed => return Err(failed_before()),
+                Position::Failed => return Err(earlier_read_error()),
             }
         }
     }
@@ -254,12 +255,12 @@ impl SnapshotIn for Reader {
                 Position::Part(_) => self.advance()?,
                 Position::Before(name) => {
                     let name = std::mem::take(name);
-                    let handed_out = self.chunks.content.len(); // the name
-                    self.position = Position::Part(handed_out);
+                    let name_bytes = self.chunks.content.len(); // the current chunk is the name, and must not be returned as data
+                    self.position = Position::Part(name_bytes);
                     return Ok(Some(name));
                 }
                 Position::End => return Ok(None),
-                Position::Failed => return Err(failed_before()),
+                Position::Failed => return Err(earlier_read_error()),
             }
         }
     }
@@ -270,7 +271,7 @@ pub(super) struct Outgoing {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) bytes: u64,
     pub(super) checksum: u32,
-    /// An open file keeps its space, even after its deletion.
+    /// The file's reservation of disk space. It is held here because an open file occupies its space even after its deletion.
     pub(super) claim: Option<Arc<Claim>>,
 }
 
@@ -285,6 +286,7 @@ impl SnapshotFile for Outgoing {
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         if let Some(claim) = &self.claim {
+            // Fails the transfer if the disk is running out of space, so that the file can be deleted.
             claim.check_recall()?;
         }
         self.file.read_exact_at(buffer, offset)

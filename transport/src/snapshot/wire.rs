@@ -142,11 +142,11 @@ pub fn take(buffer: &mut BytesMut) -> Result<Taken, Error> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else {
         return Ok(Taken::Needs(HEADER_BYTES));
     };
-    let whole = HEADER_BYTES + check_header(header)?;
-    if buffer.len() < whole {
-        return Ok(Taken::Needs(whole));
+    let frame_bytes = HEADER_BYTES + check_header(header)?;
+    if buffer.len() < frame_bytes {
+        return Ok(Taken::Needs(frame_bytes));
     }
-    decode(buffer.split_to(whole).freeze()).map(Taken::Frame)
+    decode(buffer.split_to(frame_bytes).freeze()).map(Taken::Frame)
 }
 
 /// Verifies and decodes one complete frame.
@@ -160,6 +160,7 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
     if codec::u32(&mut frame)? != crc32fast::hash(&frame) {
         return Err(Error::Checksum);
     }
+    // Reading the checksum has consumed the first 4 bytes of the header.
     let mut body = frame.split_off(HEADER_BYTES - 4);
     let frame = match kind {
         OFFER => Frame::Offer(take_offer(&mut body)?),
@@ -189,6 +190,7 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
 fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     let mut fields = Bytes::copy_from_slice(&header[4..]);
     let body_bytes = codec::u32(&mut fields)? as usize;
+    // The limits of the body's length. An offset takes 8 bytes, and an offer's fixed fields take 12.
     let (min, max) = match header[8] {
         OFFER => (12, MAX_OFFER_BYTES),
         CHUNK => (8 + 1, 8 + MAX_CHUNK_BYTES),
@@ -240,7 +242,7 @@ pub fn encode(frame: &Frame) -> Bytes {
         }
         Frame::Alive => ALIVE,
     };
-    seal(out, kind)
+    finish_frame(out, kind)
 }
 
 /// Encodes a chunk of `bytes` bytes. `fill` writes them directly into the frame, which avoids a copy between file and socket.
@@ -256,15 +258,16 @@ pub fn encode_chunk(
     let mut out = BytesMut::zeroed(CHUNK_HEAD_BYTES + bytes);
     out[HEADER_BYTES..CHUNK_HEAD_BYTES].copy_from_slice(&offset.to_le_bytes());
     fill(&mut out[CHUNK_HEAD_BYTES..])?;
-    Ok(seal(out, CHUNK))
+    Ok(finish_frame(out, CHUNK))
 }
 
+/// Completes a frame by writing the body's length, the kind and the checksum into its header.
 #[expect(
     clippy::indexing_slicing,
     clippy::expect_used,
     reason = "it encodes this node's own data"
 )]
-fn seal(mut out: BytesMut, kind: u8) -> Bytes {
+fn finish_frame(mut out: BytesMut, kind: u8) -> Bytes {
     let body_bytes = u32::try_from(out.len() - HEADER_BYTES).expect("a few MiB at most");
     out[4..8].copy_from_slice(&body_bytes.to_le_bytes());
     out[8] = kind;

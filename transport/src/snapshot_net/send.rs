@@ -20,14 +20,15 @@ use crate::snapshot::SendingSnapshot;
 use crate::snapshot::rate::RateLimit;
 use crate::stream::{Reader, Stream, Writer};
 
-/// An active transfer. One task polls all its futures.
+/// An active transfer. One task polls all its futures. The engine's `Travelling` type is the id of a transfer.
 struct Transfer {
     shared: Arc<Shared>,
     rate: Arc<Mutex<RateLimit>>,
     link: Arc<Link>,
     reporter: Mutex<Reporter>,
+    /// The protocol's state machine.
     sender: Mutex<SendingSnapshot>,
-    /// Wakes the chunk writer after an acknowledgement, which may have opened the window.
+    /// Wakes the chunk writer after an acknowledgement, which may allow further chunks in flight.
     window: Notify,
     reachability: Mutex<Reachability>,
 }
@@ -69,7 +70,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
         mut reporter,
         ..
     } = job;
-    let sender = match begin(&shared, envelope, reporter.travelling()).await {
+    let sender = match create_sender(&shared, envelope, reporter.travelling()).await {
         Ok(sender) => sender,
         Err(end) => return reporter.notify(end),
     };
@@ -90,7 +91,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
 }
 
 /// Opens the snapshot's file, or returns the outcome of the failed transfer. The stall timeout also applies to a hung disk.
-async fn begin(
+async fn create_sender(
     shared: &Arc<Shared>,
     envelope: Envelope,
     travelling: Travelling,
@@ -99,7 +100,7 @@ async fn begin(
     let opened = tokio::time::timeout(limits.stall_timeout, open(shared, travelling)).await;
     let result = match opened {
         Ok(Ok(file)) => SendingSnapshot::new(envelope, file, limits, shared.now()),
-        // The log may advance beyond a queued snapshot, whose file is then deleted.
+        // The log may advance beyond a queued snapshot, whose file is then deleted. `Suspect` makes the engine verify the file.
         Ok(Err(SnapshotError::NotFound { .. })) => return Err(SnapshotSending::Suspect),
         Ok(Err(error)) => {
             tracing::warn!(?travelling, %error, "no snapshot to send");
@@ -179,6 +180,7 @@ impl Transfer {
         let result = tokio::select! {
             result = self.read_responses(reader) => result,
             result = self.write_chunks(writer) => result,
+            // Completes if the peer is banned, or its certificate becomes invalid.
             error = common.admission.revoked(&common.credentials, self.link.node, &chain) => Err(error),
         };
         if matches!(result, Ok(()) | Err(Error::Busy)) {
@@ -229,6 +231,7 @@ impl Transfer {
             tokio::time::sleep_until(self.shared.began + send_at).await;
             let (frame, resent) = {
                 let mut sender = self.sender.lock();
+                // `leave` marks the chunk as sent. It returns no frame if the chunk is obsolete.
                 (sender.leave(chunk), sender.take_resent_chunks())
             };
             let Some(frame) = frame else {
@@ -261,7 +264,7 @@ impl Transfer {
         if *self.reachability.lock() == Reachability::Unreachable {
             reporter.on_unreachable();
         }
-        self.sender.lock().tick(self.shared.now());
+        self.sender.lock().tick(self.shared.now()); // ends the transfer, because its deadline has passed
     }
 
     fn node(&self) -> NodeId {

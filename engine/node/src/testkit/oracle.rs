@@ -1,4 +1,4 @@
-//! The oracle compares each replica with a reference machine, which applies the same entries one by one without faults.
+//! The test oracle: compares each replica with a reference state machine, which applies the same entries one by one without faults.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -31,8 +31,9 @@ struct Position {
 /// The reference machine with its results, and the progress of each replica.
 pub(super) struct Oracle<'a, M: StateMachine, V> {
     reference: M,
+    /// Returns a group's state as a value that can be compared.
     inspect: &'a dyn Fn(&M, GroupId) -> V,
-    /// The last committed entry of each group.
+    /// The index of each group's last committed entry.
     last: BTreeMap<GroupId, Index>,
     /// Each committed entry, with the reference's output.
     entries: BTreeMap<(GroupId, Index), (Entry, M::Output)>,
@@ -95,8 +96,9 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks the calls since the last check, and the states that they have left.
+    /// Checks the calls that were recorded since the last check, and the resulting states.
     pub fn check_calls(&mut self, node: NodeId, recorder: &Recorder<M>) -> Result<(), Violation> {
+        // For each changed replica: the rule that a wrong state would violate, and the call that changed it last.
         let mut changed = BTreeMap::new();
         for call in recorder.take_calls() {
             match call {
@@ -173,7 +175,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks that a replica's state and applied index match the reference. `cause` names the call that changed the state.
+    /// Checks that a replica's state and applied index match the reference. A wrong state violates `rule`. `cause` names the call
+    /// that changed the state.
     fn check_state(
         &self,
         replica: Replica,

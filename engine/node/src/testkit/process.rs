@@ -1,5 +1,5 @@
-//! One simulated node process. It has a real shard (the loop that runs Raft groups), apply stage and log, but no threads: the
-//! simulator steps each part.
+//! One simulated node process. It has a real shard (the loop that runs Raft groups), a real applier of committed entries and a
+//! real log, but no threads: the simulator steps each part.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -60,6 +60,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         for stored in log.take_stored_groups() {
             let description = Description::decode(&stored.meta)?;
             if description.standing == Standing::Left {
+                // The node has left this group. A crash may have interrupted the deletion of its state.
                 forget_left(stored.group, &*machine, &*store)?;
                 shard.restore_left(&stored, description.membership);
                 left.insert(stored.group);
@@ -83,7 +84,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
     /// Runs one turn (loop iteration) of the shard, and performs its log I/O. Returns the other effects, with all
     /// messages in `send`.
     pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
-        // A moment counts thousandths of a tick, and zero means that no clock was read.
+        // A `Moment` counts thousandths of a tick. One is added, because zero means that no clock was read.
         let time = ShardInput::Time(Moment(1 + 1000 * tick));
         let inputs = [time].into_iter().chain(self.inbox.drain(..));
         let mut effects = self.shard.turn(inputs);
@@ -103,12 +104,13 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         for (_, ticket) in self.log_notifications.take_durable() {
             self.inbox.push(ShardInput::Durable(ticket));
         }
+        // The log is "fenced" after a failed write or sync, and then stays unusable.
         self.log_notifications
             .take_fenced()
             .map_or(Ok(has_worked), Err)
     }
 
-    /// Copies the file of a snapshot to a peer. A newer snapshot may have replaced the file.
+    /// Copies a snapshot's file to a peer. Returns `Suspect` if that fails, for example because a newer file has replaced it.
     pub fn send_snapshot(&self, to: &Self, group: GroupId, snapshot: &Snapshot) -> SnapshotSending {
         let copy = || -> Result<(), Box<dyn Error>> {
             let file = self.store.open(group, snapshot.index)?;

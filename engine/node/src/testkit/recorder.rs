@@ -33,7 +33,7 @@ impl<M: StateMachine> Recorder<M> {
 }
 
 impl<M: StateMachine> StateMachine for Recorder<M> {
-    /// The oracle gets the real output. The client gets the entry that caused it.
+    /// The real output is recorded for the oracle. The simulated client gets the applied entry instead.
     type Output = Entry;
     type Error = M::Error;
 
@@ -62,7 +62,7 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<M::Error>> {
-        self.machine.prepare_snapshot(group); // a host calls it on another thread
+        self.machine.prepare_snapshot(group); // a real node makes this call earlier, on another thread
         self.machine.snapshot(group)
     }
 

@@ -13,12 +13,12 @@
 //!    membership through the log, and a lagging one catches up as usual.
 //! 4. The normal rules apply again as soon as the survivors are a quorum. That quorum commits the remaining removals.
 //!
-//! The chosen log has each survivor's committed entries, because it is at least as up to date (Raft §5.4.1). A quorum had each such
-//! entry, so each leader of a later term had it too (§5.4.3). The chosen log ends either in such a term, or in the entry's own term
-//! at no lower index (§5.3).
+//! The chosen log contains every entry that a survivor has committed, because it is at least as up to date as that survivor's log
+//! (Raft §5.4.1). If the chosen log ends in a later term than such an entry, the leader of that term had the entry (§5.4.3). If it
+//! ends in the entry's own term, it extends at least to the entry's index (§5.3).
 //!
-//! The operator confirms a plan with a code, which is a checksum of the lost members and of each survivor's last entry and
-//! membership index. The chosen replica refuses the recovery if its own values have changed since ([`Seen`]).
+//! The operator first gets a recovery plan, and confirms it with a code. The code is a checksum of the lost members and of each
+//! survivor's last entry and membership index. The chosen replica refuses if its own values ([`Seen`]) have changed since.
 //!
 //! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it, because no
 //! recovery is needed then. It abandons the recovery when a survivor refuses its vote, or does not respond.
@@ -39,7 +39,7 @@ use crate::types::{Index, NodeId, Term};
 
 /// The number of terms by which a quorum recovery advances the term.
 ///
-/// Lost members that still run can advance by one term in each election timeout. They need more than a day to come this far.
+/// Lost members that still run can advance by one term in each election timeout. They need more than a day to cover this distance.
 pub const TERM_LEAP: u64 = 1 << 20;
 
 /// Election timeouts for which a recovery waits for a survivor's response.
@@ -123,6 +123,7 @@ impl Group {
         // Survivors that can elect a leader need no recovery, and their leader could overwrite the entries that a recovery commits.
         // The other survivors may be electing one right now, without this node's knowledge. The case also arises when a crash
         // interrupts a recovery just before its end.
+        // `halves` are the two voter sets of a joint configuration.
         let halves = self.configuration.halves();
         let is_other = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other(id) && self.configuration.may_lead(id);
@@ -135,6 +136,7 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
+        // A replica is "uncounted" if the membership records another data directory for its node.
         if self.is_joining() || self.cannot_apply() || self.is_uncounted() {
             return Err(RecoveryRefusal::NoState);
         }
@@ -203,6 +205,7 @@ impl Group {
                     self.follow_term(term, None); // The next attempt starts from this term.
                 }
             }
+            // All other messages are dropped, except those that are valid in any term.
             _ => return rpc.scope() != Scope::AnyTerm,
         }
         true
@@ -258,7 +261,7 @@ impl Group {
 
     /// Counts a survivor's vote. Any refusal ends the recovery.
     ///
-    /// That includes a witness, which stores no data: it may have committed an entry that this replica would replace.
+    /// A witness's refusal counts too. It stores no data, but it may have committed an entry that this replica would replace.
     pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
@@ -320,8 +323,8 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // The term's mark (see `history.rs`) is announced only now, so that only survivors get it. An excluded member would mistake
-        // it for a conflict.
+        // A leader announces a random mark for its term, by which peers detect diverged histories (see `history.rs`). The mark
+        // is created after the excluded peers are removed, because they would mistake it for such a conflict.
         self.create_term_mark();
     }
 
@@ -346,6 +349,8 @@ impl Group {
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
+    ///
+    /// After a restart, nothing new is committed until the log has been scanned for configuration changes (`has_unknown_kinds`).
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
@@ -394,7 +399,7 @@ impl Group {
         };
         let survivors = leader.survivors.as_ref()?;
         if self.configuration.is_joint() {
-            return Some(ConfChange::default());
+            return Some(ConfChange::default()); // An empty change leaves the joint configuration.
         }
         let change = if self.configuration.votes(self.node) {
             let mut all = self.membership.members.keys();

@@ -1,13 +1,13 @@
-//! The choice of messages that may be delayed, because no client waits for them.
+//! Selects the messages that may be delayed, because no client waits for them.
 //!
 //! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
 //!
-//! A leader of three voters needs one follower for a quorum, and the other follower is **spare**. The needed follower is the one at
-//! which a client waits, or else the one that was the faster to respond most recently. The two swap roles if the needed follower
-//! becomes so slow that the spare one responds first despite the delay.
+//! A leader of three voters needs only one follower for a quorum. That is the **needed** follower, and the other one is **spare**.
+//! If a client of one follower waits for an entry or a commit index, that follower is the needed one. Otherwise it is the one that
+//! was faster most recently. The two swap roles if the spare follower responds first despite its delay.
 //!
-//! A needed follower with a waiting client is not replaced in this way. If it stalls, it delays up to five writes. It then lacks
-//! more than `MAX_LAG_ENTRIES` committed entries, and no follower is spare.
+//! A follower with a waiting client stays the needed one even if it is slow. If it stalls, it delays up to five writes. It then
+//! lacks more than `MAX_LAG_ENTRIES` committed entries, and the leader stops delaying messages.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
@@ -73,7 +73,7 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // A heartbeat is delayed only during a read round, which the needed follower's response confirms.
+            // A heartbeat is delayed only while it serves to confirm reads. The needed follower's response is enough for that.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }
