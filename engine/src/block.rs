@@ -5,10 +5,10 @@
 //!
 //! ```text
 //! 0        4        8            16           24       28        32
-//! | crc32  | bytes  | first index | term       | count  | flags  | entries …
-//!   of 4..   whole                                               each: u32 length, u8 kind, payload
+//! | crc32  | length | first index | term       | count  | flags  | entries …
 //! ```
-//! Integers are little endian. All entries of a block have the same term and consecutive indexes.
+//! The checksum covers all bytes after it, and the length includes the header. Each entry has a u32 length, a u8 kind and a
+//! payload. Integers are little endian. All entries of a block have the same term and consecutive indexes.
 //!
 //! A witness is a member that votes but stores no state. It keeps blocks without the payloads of commands.
 #![cfg_attr(
@@ -26,7 +26,7 @@ pub const HEADER_BYTES: usize = 32;
 pub const ENTRY_HEADER_BYTES: usize = 5;
 /// The maximum size of a block, in bytes. A larger length is rejected before anything is allocated.
 pub const MAX_BLOCK_BYTES: usize = 64 << 20;
-/// A block up to this size shares one allocation, and its cache lines, with its reference count.
+/// A block up to this size is stored in the same allocation as its reference count, so that both share cache lines.
 const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;
@@ -124,7 +124,7 @@ impl Block {
         assert!(total <= MAX_BLOCK_BYTES, "block of {total} bytes");
         let count = u32::try_from(entries.len()).expect("fewer entries than bytes");
         let mut bytes = BytesMut::with_capacity(total);
-        bytes.put_u32_le(0);
+        bytes.put_u32_le(0); // the checksum is filled in below
         bytes.put_u32_le(u32::try_from(total).expect("bounded above"));
         bytes.put_u64_le(first.0);
         bytes.put_u64_le(term.0);
@@ -301,7 +301,7 @@ impl Block {
     }
 }
 
-/// Copies the bytes into a single allocation. Returns `None` if they exceed `SMALL_BYTES`.
+/// Copies the bytes into one allocation with their reference count. Returns `None` if they exceed `SMALL_BYTES`.
 fn copy_small(bytes: &[u8]) -> Option<Bytes> {
     let mut buffer = [0; SMALL_BYTES];
     buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);

@@ -10,7 +10,7 @@ use crate::types::{GroupId, Index, NodeId, Term};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
     /// The replica has loaded its state and can serve. Reported once after each start, and again whenever the replica has
-    /// replaced a lost state.
+    /// restored its state after a loss.
     MemberReady {
         /// The group.
         group: GroupId,
@@ -36,8 +36,8 @@ pub enum GroupEvent {
         /// `None`: no leader is known in that term.
         leader: Option<NodeId>,
     },
-    /// The replica's state has failed. The replica serves nothing until the next [`GroupEvent::MemberReady`]. Other groups are
-    /// not affected.
+    /// The replica has stopped because its state is unusable. It serves nothing until the next [`GroupEvent::MemberReady`]. Other
+    /// groups are not affected.
     Halted {
         /// The group.
         group: GroupId,

@@ -1,14 +1,15 @@
 //! Garbage collection of segments: rewrites the live records of the oldest segment, and frees the segments that are dead.
 //!
-//! A record is *live* until a later item supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
-//! A segment is *dead* when it has no live record.
+//! The log of all groups is a sequence of *segment* files. It is written in *batches*, each with a header and a sequence number.
+//! A record is *live* until a later one supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
+//! A segment is *dead* when it has no live record. The compactor works in *turns*, which are steps of bounded size.
 //!
 //! Invariants:
-//! - **Only the oldest segment is freed**, so an item never leaves the log before the records that it supersedes. Otherwise:
+//! - **Only the oldest segment is freed**, so a record never leaves the log before the records that it supersedes. Otherwise:
 //!   1. segment 4 truncates entries of segment 3;
 //!   2. segment 4 is recycled first;
 //!   3. a restart finds the entries of segment 3 again, which undoes a conflict that Raft had resolved (atomix#553).
-//! - **A segment is dead only when all items that supersede its records are durable.** Otherwise: 1. a removal is queued, and
+//! - **A segment is dead only when all records that supersede its own are durable.** Otherwise: 1. a removal is queued, and
 //!   the segment is recycled; 2. the node crashes before the removal is synced; 3. the group exists, but has lost its entries.
 //! - **A segment's file is changed only after a durable header has declared it unneeded** (the header's `oldest`). Recovery
 //!   therefore knows which segments must exist, without a manifest. Otherwise: 1. the file of a needed segment is
@@ -57,7 +58,7 @@ const THROTTLED_BLOCKS: usize = 128;
 const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
 const PAUSE: Duration = Duration::from_millis(8);
 
-/// The cursor at the start of a search for live items.
+/// The cursor at the start of a search for live records.
 const START: (GroupId, Index) = (GroupId(0), Index(0));
 
 /// A block to move.
@@ -70,7 +71,7 @@ struct Move {
 #[derive(Default)]
 struct Plan {
     moves: Vec<Move>,
-    /// The groups whose small state is in the victim.
+    /// The groups whose small state (hard state, description and compaction point) is in the victim.
     checkpoints: Vec<GroupId>,
     /// The sequence number of the victim's last batch.
     through: u64,
@@ -86,29 +87,29 @@ impl Plan {
 /// Frees segments, with a bounded amount of work in each turn.
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
-    /// The group and the entry at which the search for live items continues.
+    /// The group and the entry at which the search for live records continues.
     cursor: (GroupId, Index),
     /// A segment whose remaining blocks are all unreadable, and its live bytes at that time. It is skipped until they decrease.
     unreadable: Option<(SegmentId, u64)>,
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
-    moved_in: u64,
+    last_move_sequence: u64,
     /// Whether turns may be throttled, because the log grows slowly.
     pub(crate) may_throttle: bool,
     /// Whether the current turn is throttled.
     is_throttled: bool,
 }
 
-/// The progress of shrinking an oversized log. Blocks that fill segments poorly can keep the log oversized, and without the
-/// `Suspended` state the same bytes would be moved for ever.
+/// The progress of shrinking an oversized log. A *round* rewrites each segment once. The log can still be oversized afterwards, if
+/// its blocks fill segments poorly. The `Suspended` state then prevents the same bytes from being moved for ever.
 #[derive(Debug, Clone, Copy)]
 enum Round {
     /// The log is within its size limit.
     Done,
     /// Each segment up to `last` is being rewritten once.
-    Clearing { last: SegmentId },
-    /// The log is still oversized after a round. The next round starts when `active` is full, or the live bytes fall below
-    /// `min_live_bytes`.
+    Rewriting { last: SegmentId },
+    /// The log is still oversized after a round. The next round starts when the segment `active` is full, or the live bytes fall
+    /// below `min_live_bytes`.
     Suspended {
         active: SegmentId,
         min_live_bytes: u64,
@@ -118,16 +119,16 @@ enum Round {
 impl Round {
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
-            Self::Done => Self::Clearing { last: active },
-            Self::Clearing { last } if oldest > last => Self::Suspended {
+            Self::Done => Self::Rewriting { last: active },
+            Self::Rewriting { last } if oldest > last => Self::Suspended {
                 active,
                 min_live_bytes: live.saturating_sub(segment_bytes),
             },
             Self::Suspended {
                 active: suspended_at,
                 min_live_bytes,
-            } if active > suspended_at || live < min_live_bytes => Self::Clearing { last: active },
-            Self::Clearing { .. } | Self::Suspended { .. } => self,
+            } if active > suspended_at || live < min_live_bytes => Self::Rewriting { last: active },
+            Self::Rewriting { .. } | Self::Suspended { .. } => self,
         }
     }
 }
@@ -139,7 +140,7 @@ impl Compactor {
             cursor: START,
             unreadable: None,
             round: Round::Done,
-            moved_in: 0,
+            last_move_sequence: 0,
             may_throttle: false,
             is_throttled: false,
         }
@@ -152,13 +153,14 @@ impl Compactor {
         self.is_throttled = false;
         {
             let mut state = shared.state.lock();
+            // A fenced log has failed, and writes nothing more.
             let is_stopped = state.closing || state.fenced.is_some();
-            if is_stopped || !state.is_compaction_due || state.durable < self.moved_in {
+            if is_stopped || !state.is_compaction_due || state.durable < self.last_move_sequence {
                 return false;
             }
             state.is_compaction_due = false;
         }
-        self.retire();
+        self.free_dead_segments();
         let plan = {
             let state = shared.state.lock();
             let victim = self.victim(&state);
@@ -166,11 +168,13 @@ impl Compactor {
         };
         // An unfinished search counts as progress. If it has found nothing yet, no batch follows that would trigger
         // the next turn.
-        let is_sweeping = plan.is_some_and(|plan| {
+        let is_search_unfinished = plan.is_some_and(|plan| {
             self.execute(&plan);
             self.cursor != START
         });
+        // `put` wakes the log's writer if the closure returns `Ok`.
         let put = shared.state.put(|state| {
+            // Two durable headers have declared all dead segments unneeded.
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
                 // Without other traffic, empty batches carry the headers that declare segments unneeded.
@@ -184,10 +188,11 @@ impl Compactor {
         if self.is_throttled {
             std::thread::sleep(PAUSE);
         }
-        put.is_ok() || is_sweeping
+        put.is_ok() || is_search_unfinished
     }
 
-    fn retire(&self) {
+    /// Frees the segments that two durable headers have declared unneeded, and reports the reclaimed entries to the observer.
+    fn free_dead_segments(&self) {
         let mut retired = Vec::new(); // unmapping takes milliseconds, so they are dropped after the lock
         let reclaimed = {
             let mut state = self.shared.state.lock();
@@ -198,17 +203,19 @@ impl Compactor {
                 } else {
                     Reuse::Allowed
                 };
+                // The reserve manages the spare segment files. It reuses or deletes this one.
                 self.shared
                     .reserve
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
+            // `is_early` means that some entries' space is already free, but their group's log compaction is not durable yet.
             if retired.is_empty() && !state.index.reclaiming.is_early {
                 return;
             }
             let (first, durable) = (state.table.first_sequence(), state.durable);
             let reclaimed = state.index.reclaiming.take_before(first, durable);
-            // The batch with the group's compaction is not durable yet, so a later turn has to report that space.
+            // A later turn reports that space, once the log compaction is durable.
             state.is_compaction_due |= state.index.reclaiming.is_early;
             reclaimed
         };
@@ -224,7 +231,7 @@ impl Compactor {
     fn victim(&mut self, state: &State) -> Option<u64> {
         let active = state.table.active();
         // Space for the next segment is freed only shortly before it is needed, because more records die by themselves meanwhile.
-        let is_next_near = active.end >= active.file_bytes / 4 * 3;
+        let is_active_nearly_full = active.end >= active.file_bytes / 4 * 3;
         let active = active.id;
         let needed = state.table.oldest_needed(state.durable);
         let victim = state.table.iter().find(|s| s.id == needed)?;
@@ -233,7 +240,7 @@ impl Compactor {
             return None;
         }
         let (used, live) = state.table.used_and_live_bytes();
-        let segments = SPACE_SEGMENTS - u64::from(is_next_near);
+        let segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
         let segment_bytes = self.shared.options.segment_bytes;
         let allowance = segments * segment_bytes;
         let is_too_large = used > live * SPACE_FACTOR + allowance;
@@ -242,12 +249,13 @@ impl Compactor {
         } else {
             Round::Done
         };
-        let is_due = matches!(self.round, Round::Clearing { .. });
+        let is_due = matches!(self.round, Round::Rewriting { .. });
         let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
         self.is_throttled = is_due && self.may_throttle && !is_far_behind;
         is_due.then(|| victim.last_sequence())
     }
 
+    /// Selects the live records to move in this turn, starting at the cursor. `through` is the victim's last batch.
     fn plan(&mut self, state: &State, through: u64) -> Plan {
         let mut plan = Plan {
             through,
@@ -269,6 +277,7 @@ impl Compactor {
             if first == Index(0) && group.has_small_state_through(through) {
                 plan.checkpoints.push(id);
             }
+            // A span is the range of live entries in one stored block.
             let spans = group.spans_from(first);
             for span in spans.filter(|s| s.at.sequence <= through) {
                 if bytes > max_bytes || plan.moves.len() == max_blocks {
@@ -283,6 +292,7 @@ impl Compactor {
         plan
     }
 
+    /// Reads the planned blocks without holding the lock, and then queues them and the checkpoints for the next batch.
     fn execute(&mut self, plan: &Plan) {
         let mut blocks = Vec::new();
         let mut unreadable = Vec::new();
@@ -328,10 +338,10 @@ impl Compactor {
             state.make_pending(0, self.shared.options.batch_bytes);
             state.push(*id, &item, None);
         }
-        self.moved_in = state
+        self.last_move_sequence = state
             .pending
             .back()
-            .map_or(self.moved_in, |batch| batch.sequence);
+            .map_or(self.last_move_sequence, |batch| batch.sequence);
         if has_unreadable && self.cursor == START {
             let needed = state.table.oldest_needed(state.durable);
             let oldest = state.table.iter().find(|segment| segment.id == needed);

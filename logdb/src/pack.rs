@@ -1,6 +1,7 @@
 //! Optional compression of the blocks of entries in the log.
 //!
-//! A block is stored as its leader encoded it, unless compression is enabled and makes it shorter. Its item records both lengths.
+//! A block is stored as its leader encoded it, unless compression is enabled and makes it shorter. The block's *item*, its
+//! metadata record in the log, holds the stored and the uncompressed length. Equal lengths mean that the block is not compressed.
 //! The checksum covers the uncompressed block, so a read verifies it after decompression.
 #![cfg_attr(
     not(test),
@@ -13,20 +14,20 @@ use multiraft_engine::traits::GroupWrite;
 
 use crate::format::BlockItem;
 
-/// LZ4 cannot expand a byte to more than this many.
+/// The maximum ratio of uncompressed to compressed size in LZ4.
 const MAX_RATIO: usize = 255;
 
 /// How the blocks of entries are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// Blocks are stored uncompressed, so reads of full segments need no copy.
+    /// Blocks are stored uncompressed, so they can be read from a full segment file without a copy.
     #[default]
     None,
     /// Each block is compressed separately with LZ4, which costs time at each append and each read.
     Lz4,
 }
 
-/// A block in its stored form, with the description for its item.
+/// A block in its stored form, and its metadata record.
 pub(crate) struct Packed {
     pub(crate) item: BlockItem,
     pub(crate) bytes: Bytes,
@@ -40,10 +41,10 @@ impl Packed {
             bytes: block.bytes().clone(),
         };
         if compression == Compression::Lz4 {
-            let short = lz4_flex::block::compress(block.bytes());
-            if short.len() < block.bytes().len() {
-                packed.item.bytes = u32::try_from(short.len()).expect("shorter than a block");
-                packed.bytes = short.into();
+            let compressed = lz4_flex::block::compress(block.bytes());
+            if compressed.len() < block.bytes().len() {
+                packed.item.bytes = u32::try_from(compressed.len()).expect("shorter than a block");
+                packed.bytes = compressed.into();
             }
         }
         packed
@@ -61,8 +62,8 @@ pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packe
     }
 }
 
-/// Decompresses a stored block if necessary, and verifies it. The declared length is checked before it is allocated, and
-/// decompression stops at that length.
+/// Decompresses a stored block if necessary, and verifies it. `block_bytes` is the declared uncompressed length. That length is
+/// checked before memory is allocated, and it limits the decompression.
 pub(crate) fn unpack(stored: Bytes, block_bytes: u32) -> Result<Block, BlockError> {
     if stored.len() == block_bytes as usize {
         return Block::decode(stored);

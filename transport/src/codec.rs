@@ -59,13 +59,15 @@ pub struct Item {
 
 /// The first minor protocol version in which a follower reports a full disk.
 const NO_SPACE_SINCE_MINOR: u16 = 2;
-/// The first minor version in which a group may quiesce. An older follower then gets no heartbeats, and may start an election.
+/// The first minor version in which an idle group may quiesce, that is, pause its heartbeats (`Message::Rest`). A follower with an
+/// older version still expects heartbeats, and may start an election.
 const QUIESCE_SINCE_MINOR: u16 = 4;
 /// The first minor version in which a group's preferred leader requests a leadership transfer.
 const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
 /// The first minor version in which a joining node learns that it needs an invitation. An older node's request times out.
 const NOT_INVITED_SINCE_MINOR: u16 = 6;
-/// A block of at least this size is a slice of its frame instead of a copy. A frame is seldom more than four times as large.
+/// The minimum size of a block that shares its frame's buffer instead of being copied. Such a block keeps the whole buffer alive,
+/// but a frame is seldom more than four times this size.
 const MIN_SLICED_BYTES: usize = 256 << 10;
 
 impl From<Envelope> for Item {
@@ -96,6 +98,7 @@ pub fn is_known(message: &Message, minor: u16) -> bool {
 /// Writes a message to `meta`, and its blocks to `blocks`.
 pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
     meta.put_u32_le(item.group.0);
+    // A refused proposal carries its reason in the term field: see `REASONS`.
     meta.put_u64_le(match &item.message {
         Message::ProposeResponse {
             outcome: Err(reason),
@@ -280,6 +283,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
         PROPOSE_RESPONSE => {
             let first_request = u64(meta)?;
             let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
+            // Index 0 marks a refusal, whose reason is in the term field.
             let outcome = match Index(u64(meta)?) {
                 Index::ZERO => Err(decode_reason(std::mem::take(&mut term))),
                 index => Ok(index),
@@ -386,7 +390,7 @@ fn decode_reason(term: Term) -> Refusal {
     known.unwrap_or(Refusal::NoLeader)
 }
 
-/// Writes the incarnation, and then the joining node as a membership of one member.
+/// Writes the joining node's incarnation (the id of its data directory), and then the node itself as a membership of one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, JOIN, &[request.incarnation]);
     let joiner = [(request.node, request.member.clone())];

@@ -7,7 +7,7 @@
 //!         u32 messages    × see [`crate::codec`]
 //! blocks: encoded log entries, back to back; each block has its own checksum, so the frame's checksum omits them
 //! ```
-//! A frame without messages is a ping.
+//! A read round numbers the heartbeats that confirm reads (thesis §6.4). A frame without messages is a ping.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -25,7 +25,7 @@ use crate::error::Error;
 pub const HEADER_BYTES: usize = 16;
 /// The maximum size of a frame's meta section, which holds the messages.
 pub const MAX_META_BYTES: usize = 8 << 20;
-/// The maximum size of a frame's blocks. It allows one block of the largest size in addition to a full frame.
+/// The maximum total size of a frame's blocks. It leaves room for one block of the largest size after `MAX_META_BYTES` of others.
 pub const MAX_BLOCKS_BYTES: usize = MAX_BLOCK_BYTES + MAX_META_BYTES;
 const VERSION: u32 = 1;
 /// The size of the three list lengths together.
@@ -48,8 +48,8 @@ pub struct Header {
     crc: u32,
 }
 
-/// The message would make the frame exceed its limits, at which the receiver closes the connection of all groups. If the
-/// frame is empty, the message is too large for any frame.
+/// The error for a message that would make the frame exceed its limits. A receiver of such a frame would close the connection,
+/// which all groups share. If the frame is empty, the message is too large for any frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message has no room in the frame")]
 pub struct FrameFull;
@@ -151,7 +151,7 @@ impl FrameBuilder {
         frame.reserve(HEADER_BYTES + meta_bytes + copied.sum::<usize>());
         frame.put_u32_le(u32::try_from(meta_bytes).expect("bounded by MAX_META_BYTES"));
         frame.put_u32_le(u32::try_from(self.block_bytes).expect("bounded by MAX_BLOCKS_BYTES"));
-        frame.put_u32_le(0);
+        frame.put_u32_le(0); // the checksum is filled in below
         frame.put_u32_le(VERSION);
         for (count, list) in [
             (
@@ -208,6 +208,7 @@ pub fn decode_body(header: Header, body: Bytes) -> Result<Vec<Item>, Error> {
     decode_body_as(header, body, |item| item)
 }
 
+/// Like [`decode_body`], but converts each message as it is decoded, which saves a second vector.
 pub(crate) fn decode_body_as<T>(
     header: Header,
     mut body: Bytes,
@@ -250,6 +251,7 @@ pub(crate) fn decode_body_as<T>(
             },
         }));
     }
+    // The shortest message has 13 bytes: a u32 group, a u64 term and a u8 kind.
     for _ in 0..codec::take_count(&mut meta, 13)? {
         items.push(convert(codec::decode(&mut meta, &mut body)?));
     }

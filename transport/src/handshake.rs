@@ -4,15 +4,17 @@
 //! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
 //!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
-//! The dialler sends its hello first. The acceptor responds with its own even if it refuses the connection, so that both ends can
-//! log the reason. Another major version is refused. Within a major version the hello keeps its length, and a newer minor
-//! version must understand the older ones.
+//! The *incarnation* is the random id of the sender's data directory.
+//!
+//! The dialler (the end that connects) sends its hello first. The acceptor responds with its own even if it refuses the connection,
+//! so that both ends can log the reason. Another major version is refused. Within a major version the hello keeps its length, and a
+//! newer minor version must understand the older ones.
 //!
 //! | Kind | Dialled by | Carries |
 //! |---|---|---|
-//! | Messages | The lower node id; one for each pair | Raft messages in both directions |
+//! | Messages | The lower node id of each pair | Raft messages in both directions |
 //! | Snapshots | The sender, which may open several | A snapshot file |
-//! | Introduction | The higher node id, if it is not dialled | The dialler's address ([`crate::introduce`]) |
+//! | Introduction | The higher node id, if its peer does not connect | The dialler's address ([`crate::introduce`]) |
 //! | Inquiry | Either node | One request and its response ([`crate::inquiry`]) |
 //!
 //! Each minor version adds a feature, which is used only if both ends have that version:
@@ -22,15 +24,15 @@
 //!    acceptor might otherwise know only the connection's ephemeral source port.
 //! 3. Both ends of such a connection then send their client address in the same encoding, with port 0 for none. The transport
 //!    only stores it, for callers that list the members of a group.
-//! 4. A group may quiesce (`codec.rs`).
+//! 4. An idle group may pause its heartbeats (`codec.rs`).
 //! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
-//! 6. Inquiries, and process ids. Each end sends a random u64 that identifies its process, the dialler first. It follows the
-//!    hellos and proofs, and precedes any address. The acceptor responds with 0 and closes if another process of that node is
-//!    connected. Otherwise: 1. a data directory is copied, and both copies run; 2. their connections replace each other;
-//!    3. both vote under one incarnation.
-//! 7. Each process id is followed by a u64 with the id of the directory that has enrolled (registered) the node, or 0 for none.
-//!    An enrolled node applies its [`Roster`](multiraft_engine::enrolment::Roster) to all connections except inquiries. An
-//!    inquiry may name node 0 as its receiver, which matches any node.
+//! 6. Inquiries, and process ids. Each end sends a random u64 that identifies its process, the dialler first. The id follows the
+//!    hellos and any proofs of the cluster secret, and precedes any address. The acceptor responds with 0 and closes if another
+//!    process of that node is connected. Two copies of one data directory could otherwise run at once, and both vote as one node.
+//! 7. Each process id is followed by a u64 that identifies the node's *directory*, or by 0 for none. The directory is the cluster's
+//!    metadata group, and a node that it has registered is *enrolled*. An enrolled node accepts only the peers in its
+//!    [`Roster`](multiraft_engine::enrolment::Roster), except for inquiries. An inquiry may name node 0 as its receiver, which
+//!    matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.
 //!
 //! With TLS, each end's certificate must name the node in its hello ([`crate::credentials`]). A node that has a cluster secret
@@ -77,7 +79,7 @@ const ADDRESS_SINCE_MINOR: u16 = 2;
 const CLIENT_ADDRESS_SINCE_MINOR: u16 = 3;
 /// The first minor version in which both ends send their process id.
 const PROCESS_SINCE_MINOR: u16 = 6;
-/// The first minor version in which both ends send the id of their directory.
+/// The first minor version in which both ends send the id of their directory (the cluster's metadata group).
 const DIRECTORY_SINCE_MINOR: u16 = 7;
 /// The first minor version in which both ends send a frame at least every 200 ms.
 pub(crate) const FREQUENT_PINGS_SINCE_MINOR: u16 = 8;
@@ -167,6 +169,7 @@ pub async fn connect_for_messages(
             send_client_address(&mut stream, &common.config).await?;
             theirs.client_address = read_address(&mut stream).await?;
         }
+        // The peer may have been banned, or its certificate revoked, during the handshake.
         common
             .admission
             .verify(&common.credentials, peer, &stream.chain)?;
@@ -218,21 +221,21 @@ pub(crate) async fn connect_to_any(
     common: &Common,
     address: &PeerAddress,
 ) -> Result<(Stream, NodeId, Peer), Error> {
-    dial_for(common, None, address, INQUIRY).await
+    dial_address(common, None, address, INQUIRY).await
 }
 
-/// Opens a connection to offer it as a [standby connection](crate::standby). The caller must apply a timeout.
+/// Opens a [standby connection](crate::standby), which the peer uses if it cannot dial this node. The caller must apply a timeout.
 pub(crate) async fn connect_to_offer(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
     common.admission.check(peer)?;
-    Ok(dial_for(common, Some(peer), address, INQUIRY).await?.0)
+    Ok(dial_address(common, Some(peer), address, INQUIRY).await?.0)
 }
 
 /// Connects to a peer. For an enrolled peer, the [address book](crate::address_book) takes precedence over `address`. If the dial
-/// fails or is slow, the peer's standby connection is tried.
+/// fails or is slow, the handshake runs on the standby connection that the peer has opened in advance.
 async fn dial(
     common: &Common,
     peer: NodeId,
@@ -243,7 +246,7 @@ async fn dial(
     let book = &common.admission.book;
     let connect = |address: PeerAddress| {
         Box::pin(async move {
-            let (stream, _, theirs) = dial_for(common, Some(peer), &address, kind).await?;
+            let (stream, _, theirs) = dial_address(common, Some(peer), &address, kind).await?;
             if common.admission.is_in_roster(peer, theirs.incarnation) {
                 book.on_connected(peer, &address);
             }
@@ -264,7 +267,8 @@ async fn dial(
         .await
 }
 
-async fn dial_for(
+/// Connects to `address`, with or without TLS, and runs the handshake. If `expected` is `None`, any node may respond.
+async fn dial_address(
     common: &Common,
     expected: Option<NodeId>,
     address: &PeerAddress,
@@ -304,6 +308,7 @@ async fn initiate(
     check(config, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
+        // The responder has this node's id. With another incarnation, it is a twin: a second process that uses this id.
         (None, Some(peer)) if peer == config.node => {
             if theirs.incarnation != config.incarnation {
                 common.admission.twin.on_duplicate_reached();
@@ -336,6 +341,7 @@ async fn initiate(
     if theirs.minor >= PROCESS_SINCE_MINOR {
         send_process(&mut stream, common, &theirs).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
+        // Process id 0 means that another process is already connected to the peer under this node's id.
         if process.is_none() {
             common.admission.twin.on_duplicate_detected();
             return Err(Error::Duplicate(config.node));
@@ -455,6 +461,7 @@ pub(crate) async fn respond(
         peer.client_address = read_address(&mut stream).await?;
         send_client_address(&mut stream, config).await?;
     }
+    // The peer may have been banned, or its certificate revoked, during the handshake.
     common.admission.verify(credentials, node, &stream.chain)?;
     if let Purpose::Messages(Some(address)) | Purpose::Introduction(address) = &purpose {
         common.admission.book.on_announced(node, address);
@@ -514,11 +521,11 @@ pub(crate) fn to_dialable(mut address: PeerAddress, remote: IpAddr) -> Option<Pe
 }
 
 async fn send_client_address(stream: &mut Stream, config: &Config) -> Result<(), Error> {
-    let nowhere = PeerAddress {
+    let no_address = PeerAddress {
         host: String::new(),
         port: 0,
     };
-    let address = config.client_address.as_ref().unwrap_or(&nowhere);
+    let address = config.client_address.as_ref().unwrap_or(&no_address);
     Ok(stream.writer.send(&introduce::encode(address)).await?)
 }
 
@@ -541,6 +548,7 @@ fn hello(common: &Common, to: u32, kind: u32) -> Hello {
     }
 }
 
+/// Checks the version, cluster, incarnation and receiver in a peer's hello.
 fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.major != MAJOR {
         return Err(Error::Version {
@@ -554,7 +562,7 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
             ours: config.cluster_id,
         });
     }
-    // The engine treats 0 as a transport without incarnations, and would skip its checks.
+    // The engine takes incarnation 0 to mean that the transport reports none, and would skip its check for a wiped disk.
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }

@@ -3,12 +3,14 @@
 //! ```text
 //! hello, kind 4 ─▶ ◀─ hello;   request ─▶ ◀─ response, each as: u32 length | u32 crc32 | bytes
 //! ```
-//! The transport serves the requests of `discovery.rs` and `standby.rs` itself, and passes all others to the application.
-//! Monitoring uses inquiries, because a node's peer credentials are its only means to authenticate to another node.
+//! The transport itself serves the requests that find peers (`discovery.rs`) or set up a spare connection (`standby.rs`). It passes
+//! all others to the application. Monitoring uses inquiries, because a node can authenticate to another node only as its peer.
 //!
-//! A new `multiraft etcd` member must query its peers before it has a node id, so it uses the id 2³² − 1 (`visit`). It may not
-//! know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the member learns these
-//! ids from the response, and retries.
+//! A connection may also open a *tunnel* instead of sending a request. It then carries an opaque byte stream (`tunnel.rs`).
+//!
+//! A new `multiraft etcd` member must query its peers before it has a node id. Such a caller is a *visitor*, and uses the id
+//! 2³² − 1. It may not know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the
+//! visitor learns these ids from the response, and retries.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 
@@ -51,6 +53,7 @@ pub struct Inquiry {
 
 pub(crate) struct Inquiries {
     slots: Slots,
+    /// The channel that passes requests to the application. `None` until `listen` is called.
     listener: Mutex<Option<mpsc::Sender<Inquiry>>>,
 }
 
@@ -68,7 +71,8 @@ impl Inquiries {
         receiver
     }
 
-    /// Serves one inquiry. Returns the connection if the peer opens a tunnel on it instead.
+    /// Serves one inquiry. `peer` holds the sender's node id and incarnation (data directory id). Returns the connection if the
+    /// peer opens a tunnel on it instead.
     pub async fn serve(
         &self,
         common: &Common,
@@ -81,7 +85,7 @@ impl Inquiries {
             .ok_or(Error::Refused("too many inquiries"))?;
         let chain = stream.chain.clone();
         let serving = async {
-            // A network that drops the request may drop the connection's close too. The timeout frees the slot in that case.
+            // A network that drops the request may also drop the closing packet. The timeout then frees the slot.
             let reading =
                 tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
             let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
@@ -111,12 +115,14 @@ impl Inquiries {
                 .map_err(|_| Error::Closed)?;
             tokio::select! {
                 response = responded => write(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
+                // The peer sends nothing more, so this read ends when it closes the connection.
                 _ = stream.reader.read_u8() => {}
             }
             Ok(None)
         };
         tokio::select! {
             biased;
+            // The inquiry ends early if the peer is banned, or its certificate no longer verifies.
             error = common.admission.revoked(&common.credentials, from, &chain) => Err(error),
             served = tokio::time::timeout(INQUIRY_TIME, serving) => served.unwrap_or(Err(Error::Silent)),
         }
@@ -133,6 +139,7 @@ pub(crate) async fn inquire(
     exchange(&mut stream, request).await
 }
 
+/// Measures the time from sending a request to receiving its response, without the handshake.
 pub(crate) async fn round_trip(
     common: &Common,
     peer: NodeId,
@@ -173,6 +180,7 @@ pub async fn visit(
     request: &[u8],
 ) -> Result<(u64, Vec<u8>), Error> {
     let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?;
+    // The cluster id and the node id may each need one correction.
     let mut corrections = 0..2;
     loop {
         let config = Config::new(cluster_id, visitor, u64::MAX);

@@ -54,7 +54,7 @@ pub struct SnapshotMetrics {
     pub sends_completed: Family<PeerLabel, Counter>,
     /// Transfers that were aborted.
     pub sends_aborted: Family<PeerLabel, Counter>,
-    /// Transfers that were postponed, because this node or the peer had no free slot.
+    /// Transfers that were postponed, because this node or the peer was at its limit of concurrent transfers.
     pub sends_postponed: Family<PeerLabel, Counter>,
     /// Chunks that were sent again, because they were lost with their connection.
     pub chunks_resent: Family<PeerLabel, Counter>,

@@ -19,6 +19,8 @@ const UNIX_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0)
 const BACKLOG: u32 = 1024;
 
 /// Returns the address in a `unix` or `unixs` URL, and whether it uses TLS. All text after the scheme is the path.
+///
+/// A Unix socket has no port. The address gets port 1, because port 0 means "no address" in the handshake.
 pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
     let (scheme, path) = url.trim().split_once(':')?;
     let path = path.strip_prefix("//").unwrap_or(path);
@@ -33,7 +35,9 @@ pub fn unix_path(host: &str) -> Option<&str> {
     host.strip_prefix(UNIX_PREFIX)
 }
 
-/// Returns the name that a certificate for this host must have. etcd names its Unix socket files `HOST:PORT`.
+/// Returns the name that a certificate for this host must have.
+///
+/// For a Unix socket, that is the `HOST` of a path in etcd's form `HOST:PORT`, or `localhost` for any other path.
 pub fn certified_name(host: &str) -> &str {
     unix_path(host).map_or(host, |path| {
         path.split_once(':').map_or("localhost", |(name, _)| name)
@@ -75,7 +79,7 @@ impl From<TcpListener> for Bound {
 }
 
 impl Bound {
-    /// Listens as etcd does: each wildcard covers IPv4 and IPv6, and a Unix socket replaces an earlier process's socket file.
+    /// Listens as etcd does. A wildcard host covers both IPv4 and IPv6. A Unix socket replaces an earlier process's socket file.
     pub async fn open(host: &str, port: u16) -> io::Result<Self> {
         if let Some(path) = unix_path(host) {
             if std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
@@ -85,7 +89,7 @@ impl Bound {
         }
         let listener = match is_wildcard(host).then(|| dual_stack(port)) {
             None => TcpListener::bind((host, port)).await,
-            // The machine has no IPv6.
+            // Any error except a busy port is taken to mean that the machine has no IPv6.
             Some(Err(error)) if error.kind() != ErrorKind::AddrInUse => {
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
             }
@@ -133,7 +137,7 @@ pub(crate) async fn connect(address: &PeerAddress) -> io::Result<TcpStream> {
     }
 }
 
-/// Sets the options of a TCP connection, and returns the remote address of any connection.
+/// Calls `set_options` unless the stream is a Unix socket, which has no TCP options. Returns the remote IP address.
 pub(crate) fn tune(
     stream: &TcpStream,
     set_options: impl FnOnce(&TcpStream) -> io::Result<()>,

@@ -12,6 +12,7 @@ use crate::codec::weight;
 /// The traffic counters of all requested groups.
 #[derive(Debug, Default)]
 pub struct Traffic {
+    /// Whether any counters were ever requested. Until then, `count` does not take the lock.
     is_used: AtomicBool,
     groups: Mutex<HashMap<GroupId, GroupTraffic>>,
 }
@@ -36,8 +37,7 @@ pub struct PeerTraffic {
 }
 
 impl Traffic {
-    /// Returns a group's traffic with these peers. Counting begins at the first call that names a peer, and stops at a call that
-    /// omits it.
+    /// Returns a group's traffic with these peers. A peer is counted from the first call that includes it until a call omits it.
     pub fn of(&self, group: GroupId, peers: &[NodeId]) -> BTreeMap<NodeId, PeerTraffic> {
         self.is_used.store(true, Ordering::Relaxed);
         let mut groups = self.groups.lock();
@@ -47,7 +47,8 @@ impl Traffic {
         known.clone()
     }
 
-    /// Returns how many of a group's heartbeats were dropped for lack of a connection, since its first [`Self::of`].
+    /// Returns how many of a group's heartbeats were dropped for lack of a connection. The count starts at the first call of
+    /// [`Self::of`] for that group.
     #[doc(hidden)]
     pub fn unsent_heartbeats(&self, group: GroupId) -> u64 {
         self.groups
@@ -56,7 +57,8 @@ impl Traffic {
             .map_or(0, |group| group.unsent_heartbeats)
     }
 
-    /// Counts the heartbeats among messages that were dropped for lack of a connection.
+    /// Counts the heartbeats among messages that were dropped for lack of a connection. `Rest` counts too: it is the message with
+    /// which a leader announces a pause in its heartbeats.
     pub(crate) fn on_unsent(&self, envelopes: &[Envelope]) {
         let mut groups = self.groups.lock();
         for envelope in envelopes {
@@ -78,7 +80,7 @@ impl Traffic {
         }
     }
 
-    /// Calls `add` with the counters and the bytes of each message that is counted.
+    /// Calls `add` for each message whose group and peer are counted. It passes their counters and the message's estimated size.
     pub(crate) fn count(
         &self,
         peer: NodeId,

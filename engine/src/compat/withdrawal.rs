@@ -1,6 +1,7 @@
 //! The reasons for which a replica stops serving although its state is undamaged. Such a stop is a **withdrawal**.
 //!
-//! [`GroupError`] was released without a variant for them, so each travels as a fixed text in [`GroupError::Damaged`].
+//! The released [`GroupError`] has no variant for a withdrawal, so each reason is encoded as a fixed text in
+//! [`GroupError::Damaged`].
 
 use crate::state_machine::GroupError;
 

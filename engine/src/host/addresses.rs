@@ -22,6 +22,7 @@ pub(super) struct AddressBook {
 #[derive(Default)]
 struct Entries {
     groups: BTreeMap<GroupId, Arc<[(NodeId, PeerAddress)]>>,
+    /// Lets groups with equal peer lists share one allocation.
     lists: Interner<[(NodeId, PeerAddress)]>,
     /// The number of groups that list each address of each peer.
     peers: BTreeMap<NodeId, BTreeMap<PeerAddress, usize>>,
@@ -96,6 +97,7 @@ impl Entries {
         true
     }
 
+    /// Returns a peer's addresses. The address that most groups list comes first.
     fn addresses(&self, node: NodeId) -> Vec<PeerAddress> {
         let mut addresses: Vec<_> = self.peers.get(&node).into_iter().flatten().collect();
         addresses.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
@@ -110,26 +112,26 @@ impl Entries {
 mod tests {
     use super::*;
 
-    fn at(node: u32, host: &str) -> (NodeId, PeerAddress) {
+    fn peer_at(node: u32, host: &str) -> (NodeId, PeerAddress) {
         let host = host.to_owned();
         let node = NodeId::new(node).expect("above zero");
         (node, PeerAddress { host, port: 1 })
     }
 
     #[test]
-    fn a_peer_is_reached_where_most_groups_say_and_forgotten_with_the_last() {
+    fn addresses_are_ordered_by_group_count_and_removed_when_unused() {
         let mut entries = Entries::default();
-        let two = at(2, "a").0;
+        let two = peer_at(2, "a").0;
         let hosts = |entries: &Entries| -> Vec<String> {
             let addresses = entries.addresses(two).into_iter();
             addresses.map(|address| address.host).collect()
         };
-        assert_eq!(entries.set(GroupId(1), vec![at(2, "b")]), [two]);
-        assert_eq!(entries.set(GroupId(1), vec![at(2, "b")]), [], "no news");
-        assert_eq!(entries.set(GroupId(2), vec![at(2, "b")]), [], "known");
-        assert_eq!(entries.set(GroupId(3), vec![at(2, "a")]), [two]);
+        assert_eq!(entries.set(GroupId(1), vec![peer_at(2, "b")]), [two]);
+        assert_eq!(entries.set(GroupId(1), vec![peer_at(2, "b")]), [], "no news");
+        assert_eq!(entries.set(GroupId(2), vec![peer_at(2, "b")]), [], "known");
+        assert_eq!(entries.set(GroupId(3), vec![peer_at(2, "a")]), [two]);
         assert_eq!(hosts(&entries), ["b", "a"]);
-        assert_eq!(entries.set(GroupId(1), vec![at(3, "c")]), [at(3, "c").0]);
+        assert_eq!(entries.set(GroupId(1), vec![peer_at(3, "c")]), [peer_at(3, "c").0]);
         assert_eq!(entries.set(GroupId(2), Vec::new()), [two]);
         assert_eq!(hosts(&entries), ["a"]);
         assert_eq!(entries.set(GroupId(3), Vec::new()), [two]);

@@ -49,9 +49,12 @@ impl<M: StateMachine> Host<M> {
     /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node.
     /// A repeated call has no effect while this node is a member, even if the membership has changed since.
     ///
-    /// On a node that has lost its data, the replica learns from the other members that it does not count towards the quorum,
-    /// and rejoins. Committed entries can be lost in one case: wiped nodes form a majority together with members that never
-    /// recorded their incarnations, and elect a leader before another member reaches them. A new node id is always safe.
+    /// A node that has lost its data gets a new *incarnation* (the random id of its data directory). The other members report
+    /// the mismatch, so the new replica does not count towards the quorum until it has rejoined.
+    ///
+    /// Committed entries can be lost if both of these conditions hold. A new node id avoids the risk.
+    /// - Wiped nodes form a majority together with members that never recorded the earlier incarnations of those nodes.
+    /// - That majority elects a leader before any other member reaches it.
     pub async fn bootstrap(
         &self,
         group: GroupId,
@@ -158,7 +161,7 @@ impl<M: StateMachine> Host<M> {
     /// are removed.
     ///
     /// Entries that only the removed members had are lost, even if they were acknowledged. Those members must not return with
-    /// their old data. `seen` is the replica's state on which the operator based the decision, from [`Host::status`].
+    /// their old data. `seen` is the replica's state that the operator saw in [`Host::status`] when deciding to recover.
     /// `docs/operations/recovery.md#a-group-has-no-quorum` describes the procedure.
     ///
     /// Returns when the recovery has started; the group's status shows its progress. The recovery needs the vote of every

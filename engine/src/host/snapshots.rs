@@ -1,13 +1,15 @@
 //! Schedules snapshot work. A snapshot is written from a *view*, which is a point-in-time copy of a group's state. The view is
-//! taken only when a thread is free to write it.
+//! taken only when a thread is free to write it. The *apply stage*, the worker that applies committed entries, takes the view.
 //!
 //! ```text
 //! shard: a snapshot is due ─▶ queue ─▶ a thread requests the view from the shard ─▶ the apply stage takes the view
 //!                                         └───────────── the thread writes it ◀─────────────┘
 //! ```
-//! A view can keep memory of the whole state machine alive, so it must not wait in the queue. Otherwise: 1. snapshots of
-//! thousands of groups are due at once; 2. the last view waits for minutes; 3. everything that any group writes meanwhile stays
-//! in memory.
+//! A view can keep the old data of all groups in memory, so it must not wait in the queue. Otherwise:
+//!
+//! 1. The snapshots of thousands of groups are due at once.
+//! 2. The last view waits for minutes.
+//! 3. Everything that any group writes meanwhile stays in memory.
 
 mod small;
 
@@ -37,8 +39,9 @@ impl Work {
     /// Adds the work to `queue`. Returns false if the host is stopping.
     fn enqueue(self, queue: &TaskQueue<Self>) -> bool {
         match self {
+            // `Keep` is the flush that replaces a snapshot for a state machine that stores its own state.
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
-            // A joining or leaving group may wait for such a task, so it overtakes the due snapshots, which can be thousands.
+            // A joining or leaving group may wait for any other task, so those tasks overtake what may be thousands of snapshots.
             Self::Task(_) => queue.push_urgent(self).is_ok(),
         }
     }
@@ -54,7 +57,7 @@ struct ViewRequest {
 
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
-    /// Work that has not yet been classified as small or large.
+    /// Work that has not yet been classified by the size of its group. Small groups have their own threads (`small.rs`).
     unclassified: TaskQueue<Work>,
     /// Work for the regular snapshot threads.
     large: TaskQueue<Work>,
@@ -142,6 +145,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Queues work for the snapshot threads. Returns false if the host is stopping.
     pub(super) fn push_snapshot_work(&self, work: Work) -> bool {
+        // A size limit of zero means that no group counts as small.
         if self.parts.machine.small_snapshot_bytes() == 0 {
             work.enqueue(&self.snapshot_queues.large)
         } else {

@@ -2,7 +2,8 @@
 //! thread or on a caller's thread.
 //!
 //! While the shard's thread sleeps, a caller with a small input *borrows* the shard and runs the turn itself, which saves a
-//! thread wake-up. Ticks, rare inputs and large batches are left to the shard's thread, where inputs form batches under load.
+//! thread wake-up. The shard's thread handles ticks, rare kinds of input and large batches. It also handles all inputs under
+//! load, because queued inputs form batches.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,7 +23,7 @@ use crate::state_machine::StateMachine;
 use crate::traits::Unsent;
 use crate::types::GroupId;
 
-/// A borrower runs at most this many turns.
+/// The maximum number of turns that a borrower (a caller that has borrowed the shard) runs.
 const MAX_BORROWED_TURNS: usize = 6;
 /// The maximum work in a borrower's turn. Each message or other input counts as one unit, and so does each KiB of payload.
 const MAX_BORROWED_WORK: usize = 64;
@@ -35,7 +36,8 @@ const BUSY_CALLS: usize = 12;
 
 type Input<M> = ShardInput<Proposal<M>, Read>;
 
-/// The state shared by the threads that run one shard. The mailbox grants the right to run, so the lock is never contended.
+/// The state shared by the threads that run one shard. The shard's mailbox (its input queue) lets only one thread run the shard at
+/// a time, so the lock on `running` is never contended.
 pub(super) struct Turns<M: StateMachine> {
     /// `None` before the shard has started, and after it has stopped and its clients have been notified.
     running: Mutex<Option<Running<M>>>,
@@ -43,6 +45,7 @@ pub(super) struct Turns<M: StateMachine> {
     calls: AtomicUsize,
     /// Whether `BUSY_CALLS` was exceeded since the last tick.
     is_busy: AtomicBool,
+    /// The messages that wake idle replicas and did not fit into the full mailbox.
     pub wake_ups: WakeUps,
 }
 
@@ -88,7 +91,7 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Whether these inputs are little enough work for a borrower.
+/// Whether these inputs are small enough for a borrower to process.
 fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
     let message_work = |envelope: &Envelope| 1 + (envelope.message.payload_bytes() >> 10);
     let work = inputs.iter().map(|input| match input {
@@ -141,6 +144,7 @@ impl<M: StateMachine> Inner<M> {
                 break;
             }
         }
+        // At shutdown, close the queue of the worker that applies entries, and store the latest commit indexes.
         self.appliers[shard_id].mailbox.close();
         let running = turns.running.lock().take();
         if let Some(batch) = running.and_then(|mut running| running.shard.last_write())
@@ -154,6 +158,7 @@ impl<M: StateMachine> Inner<M> {
     fn on_tick(&self, shard_id: usize, running: &mut Running<M>, stall: &mut Stall) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
+                // The `Host` methods of the same names describe these requests. `cast_out` stops a replica before its export.
                 TickTask::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 TickTask::Discard(group) => running.shard.discard(group),
                 TickTask::DiscardExported(group) => running.shard.discard_exported(group),
@@ -162,7 +167,8 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
-        // Messages that wake a quiesced replica go through the mailbox, so that they do not overtake an earlier request to quiesce.
+        // A quiesced replica is an idle one that expects no heartbeats. Messages that wake it go through the mailbox, so that they
+        // do not overtake an earlier request to quiesce.
         let calls = self.turns[shard_id].wake_ups.take();
         if !calls.is_empty()
             && self.shards[shard_id]
@@ -171,12 +177,13 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::debug!("wake-up calls while stopping");
         }
-        // The transport's frame counters tell the shard which peers have fallen silent.
+        // A pulse counts the frames from a peer. The shard uses these counts to detect peers that have fallen silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
         self.turns[shard_id].is_busy.store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
+        // `tend` wakes a mailbox's thread for items that were queued without a wake-up, and shrinks an empty mailbox.
         self.shards[shard_id].tend();
         self.appliers[shard_id].mailbox.tend();
     }
@@ -193,8 +200,8 @@ impl<M: StateMachine> Inner<M> {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
         let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
-        // Dropped appends are reported first, so that a leader sends no further entries after the gap. They cause no turn of
-        // their own.
+        // Appends that the transport has dropped are reported first, so that a leader sends no further entries after the gap. The
+        // report waits for the next turn, and does not trigger one.
         let initial_inputs = [
             time,
             ShardInput::Unsent(std::mem::take(&mut running.unsent)),
@@ -202,6 +209,7 @@ impl<M: StateMachine> Inner<M> {
         let effects = running
             .shard
             .turn(initial_inputs.into_iter().chain(inputs.drain(..)));
+        // `visits` is the number of replica look-ups in the turn.
         self.metrics.visits.inc_by(effects.visits);
         running.timelines.on_effects(&effects, now);
         let wants_turn = effects.wants_turn;
@@ -237,6 +245,7 @@ impl<M: StateMachine> Inner<M> {
             if outcome.is_err() {
                 self.on_thread_panic(Thread::Shard(shard_id));
             }
+            // After a panic, the shard's thread is woken so that it can exit.
             self.shards[shard_id].give_back(outcome.unwrap_or(true));
         }
         pushed

@@ -1,8 +1,11 @@
-//! Keeps the wake-up calls that did not fit into a shard's full inbox, until the shard's next tick.
+//! Keeps the wake-up messages that did not fit into the full inbox of a shard (an event loop), until the shard's next tick.
 //!
-//! A wake-up call is the message that ends a replica's quiescence. It is sent only once, whereas Raft repeats every other
-//! message. If it were dropped: 1. a leader quiesces its followers; 2. it steps down while one follower's inbox is full; 3. that
-//! follower stays quiesced although it has no leader.
+//! The replicas of an idle group are *quiesced*: they exchange no heartbeats. A wake-up message ends that state. Raft repeats all
+//! other messages, but a wake-up is sent only once, so it must not be dropped. Otherwise:
+//!
+//! 1. A leader quiesces its followers.
+//! 2. The leader steps down while one follower's inbox is full.
+//! 3. That follower stays quiesced although it has no leader.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +14,30 @@ use parking_lot::Mutex;
 use crate::raft::message::Envelope;
 use crate::types::{GroupId, NodeId};
 
-/// The maximum calls kept for one shard. A limit is needed because a peer can name any group, even one that is not on this node.
-const MAX_CALLS: usize = 256 << 10;
+/// The maximum number of wake-ups for one shard. A limit is needed because a peer can name groups that are not on this node.
+const MAX_WAKE_UPS: usize = 256 << 10;
 
-/// The kept wake-up calls, at most one for each group and sender.
+/// The pending wake-up messages, at most one for each group and sender.
 #[derive(Debug, Default)]
 pub(super) struct WakeUps(Mutex<BTreeMap<(GroupId, NodeId), Envelope>>);
 
 impl WakeUps {
-    /// Keeps the wake-up calls among these messages, and returns how many were added.
+    /// Keeps the wake-ups among the messages that the inbox has refused, and returns how many were added.
     pub fn keep(&self, mut refused: Vec<Envelope>) -> usize {
         refused.retain(|envelope| envelope.message.is_wake_up_call());
-        let mut calls = self.0.lock();
+        let mut pending = self.0.lock();
         let mut kept = 0;
-        for call in refused {
-            if calls.len() < MAX_CALLS {
-                kept += usize::from(calls.insert((call.group, call.from), call).is_none());
+        for wake_up in refused {
+            if pending.len() < MAX_WAKE_UPS {
+                kept += usize::from(pending.insert((wake_up.group, wake_up.from), wake_up).is_none());
             }
         }
         kept
     }
 
     pub fn take(&self) -> Vec<Envelope> {
-        let calls = std::mem::take(&mut *self.0.lock());
-        calls.into_values().collect()
+        let pending = std::mem::take(&mut *self.0.lock());
+        pending.into_values().collect()
     }
 }
 
@@ -45,21 +48,21 @@ mod tests {
     use crate::types::Term;
 
     #[test]
-    fn one_call_of_each_group_waits_up_to_the_limit() {
+    fn wake_ups_are_deduplicated_and_limited() {
         let node = NodeId::new(1).expect("not zero");
-        let call = |group| Envelope {
+        let wake_up = |group| Envelope {
             group: GroupId(group),
             from: node,
             to: node,
             term: Term(1),
             incarnation: 0,
-            message: Message::AmIMember,
+            message: Message::AmIMember, // this message also serves as the wake-up
         };
         let waiting = WakeUps::default();
-        assert_eq!(waiting.keep(vec![call(0), call(0)]), 1);
-        let flood = (1..).take(MAX_CALLS).map(call).collect();
-        assert_eq!(waiting.keep(flood), MAX_CALLS - 1);
-        assert_eq!(waiting.take().len(), MAX_CALLS);
+        assert_eq!(waiting.keep(vec![wake_up(0), wake_up(0)]), 1);
+        let flood = (1..).take(MAX_WAKE_UPS).map(wake_up).collect();
+        assert_eq!(waiting.keep(flood), MAX_WAKE_UPS - 1);
+        assert_eq!(waiting.take().len(), MAX_WAKE_UPS);
         assert_eq!(waiting.take(), []);
     }
 }

@@ -35,7 +35,8 @@ impl ApplyBudget {
         self.bytes == 0 || self.bytes < self.limit
     }
 
-    /// Updates a group's usage from `recorded_bytes` to `bytes`, and records whether the group waits for the budget.
+    /// Updates a group's usage, and records whether the group waits for the budget. `recorded_bytes` is the group's own record of
+    /// its previous usage, and is set to `bytes`.
     pub(super) fn update_usage(
         &mut self,
         group: GroupId,
@@ -63,6 +64,7 @@ impl<P, R> Shard<P, R> {
             let Some(group) = budget.waiting.pop_first() else {
                 return;
             };
+            // A dirty replica is processed at the end of the turn, and submits its entries then.
             self.with_replica(group, Replica::mark_dirty);
         }
     }

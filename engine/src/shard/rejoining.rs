@@ -1,7 +1,7 @@
-//! Rejoins an **uncounted** replica to its group.
+//! Brings a replica back into its group after its node's disk was wiped or replaced.
 //!
-//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). It does
-//! not count a replica with another incarnation towards a quorum, for example after the node's disk was wiped.
+//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). A replica
+//! with another incarnation is **uncounted**: it does not count towards a quorum until it has rejoined.
 //!
 //! ```text
 //! uncounted ─▶ deleted ─▶ asks to join ─▶ the leader removes the former incarnation ─▶ learner ─▶ its desired role
@@ -13,7 +13,8 @@
 //! 3. The group permanently has one voter too few.
 //!
 //! By default, the replica requests the role and address that its group has recorded. A `Join` call can name others, and a
-//! `Bootstrap` call can name a new address. The Raft core receives the desired membership as a [`Wish`], and sends the requests.
+//! `Bootstrap` call can name a new address. The shard passes that role and address to the Raft core as a [`Wish`], and the core
+//! sends the join requests.
 //!
 //! A rejoin must not replace a **twin**: another running process with the same node id (`transport/src/twin.rs`).
 //! - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
@@ -48,9 +49,9 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoins_as().is_some() || self.raft.uncounted_in().is_some()
     }
 
-    /// Returns the reason why the replica does not serve during its rejoin. `is_lost` means quarantined: the replica may have lost
-    /// a vote or an acknowledged entry.
+    /// Returns the reason why the replica does not serve during its rejoin.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
+        // `is_lost` means that the replica may have lost a vote or an acknowledged entry.
         if self.raft.is_lost() {
             Withdrawal::RolledBack
         } else {
@@ -69,8 +70,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Continues the rejoin of a new or restored replica. Does nothing if it already has this role and address (`has_place`). That
-    /// case occurs because they stay in the stored metadata until the first membership change after the rejoin.
+    /// Continues the rejoin of a new or restored replica, unless it already has the desired role and address (`has_place`).
+    ///
+    /// A completed rejoin can reach this function, because the desired role and address stay in the stored metadata until the next
+    /// membership change.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.has_place(&desired_member) {
             return;
@@ -87,8 +90,8 @@ impl<P, R> Replica<P, R> {
 
     /// Handles a peer's request to join.
     ///
-    /// A leader pauses before it replaces a peer's incarnation, so that the peer has time to detect a twin. One check covers all
-    /// groups of that peer. The pause is therefore skipped if another group has already accepted the new incarnation.
+    /// A leader pauses before it replaces a peer's incarnation, so that the peer has time to detect a twin. The peer's check covers
+    /// all its groups. `skip_repeat_interval` therefore ends the pause if another group has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,

@@ -1,20 +1,19 @@
 //! Deletes a replica: its log entries, its state and its snapshots.
 //!
-//! 1. The shard drops the core, and fails the replica's waiting requests.
+//! 1. The shard drops the replica's Raft core, and fails its waiting requests.
 //! 2. The log removes the group, but keeps its term, its vote and its last membership.
-//! 3. When that write is durable, the apply stage finishes the group's pending tasks, and deletes the state and the snapshots.
+//! 3. When that write is durable, the apply worker finishes the group's pending tasks, and deletes the state and the snapshots.
 //! 4. The callers of `Leave` get their responses.
 //!
 //! The group cannot be created here again before step 4, because late completions for the old replica would count for the new
 //! one. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining data.
 //!
-//! | Term | Meaning |
-//! |---|---|
-//! | Apply stage | The worker that applies committed entries to the state machine |
-//! | Export | Saving a replica's data to a file before it is deleted ([`super::exports`]) |
-//! | Outcast | A replica that a quorum recovery has left out. A node with a control plane exports it. |
-//! | Quarantined | A replica that may have lost a vote or an acknowledged entry. The core calls it "lost". |
-//! | Uncounted | A replica with another data directory than its group has recorded |
+//! A replica is deleted when it leaves its group. Two further cases need extra steps:
+//!
+//! - The replica *rejoins* after the deletion if its data cannot be trusted. It is then either *uncounted* (its data directory is
+//!   not the one that the group has recorded) or *quarantined* (it may have lost a vote or an acknowledged entry).
+//! - An *outcast* is a replica that was excluded when its group recovered from a loss of quorum. A node with a control plane
+//!   *exports* it before the deletion, which saves its data to a file ([`super::exports`]).
 
 use std::sync::Arc;
 
@@ -154,8 +153,8 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Whether an earlier replica of the group is being deleted, or waits for that. The deletion would also destroy the files of
-    /// a new replica.
+    /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
+    /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
         // A replica that will rejoin after its export does not count, so that a `Join` call for it is accepted.
         let rejoins = (self.groups.get(&group)).is_some_and(|it| it.raft.rejoins_as().is_some());
@@ -179,8 +178,9 @@ impl<P, R> Shard<P, R> {
 
     /// Deletes a snapshot that arrived for a group without a replica here.
     pub(super) fn delete_orphan_snapshot(&mut self, group: GroupId) {
+        // Until the removal is durable, a crash would bring back the replica, which needs its files. Step 3 deletes them later.
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
-            return; // after a crash, the replica would still exist and need its files; its removal deletes them later
+            return;
         }
         self.orphan_snapshots.entry(group).or_default().count += 1;
         let task = SnapshotTask::Forget(group);
@@ -213,7 +213,7 @@ impl<P, R> Shard<P, R> {
         if scheduled.is_empty() {
             return; // the usual case
         }
-        // One pass covers all groups. A pass for each would stall the shard when thousands of groups leave at once.
+        // Cancel the log reads of all these groups in one pass. A pass for each would stall the shard when thousands leave at once.
         (self.turn.fetches).remove_groups(|group| scheduled.contains_key(&group));
         for batch in &mut self.in_flight {
             // These messages acknowledge data that is about to be deleted.
@@ -230,6 +230,7 @@ impl<P, R> Shard<P, R> {
     /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
+        // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.spread.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.unexported.lock().remove(&group);
@@ -241,6 +242,7 @@ impl<P, R> Shard<P, R> {
         let rejoin = replica.take_rejoin();
         let leave_callers = std::mem::take(&mut replica.transitions().leave_callers);
         let hard_state = replica.raft.retained_hard_state();
+        // Idle peers expect no heartbeats, so they must be woken to notice that this replica is gone.
         self.turn
             .out
             .send
@@ -255,6 +257,7 @@ impl<P, R> Shard<P, R> {
             running_tasks,
             has_deletion_failed: false,
         };
+        // The description is the group's metadata in the log. It records that this node has left.
         let needs_record = removing.needs_record();
         let description = Description {
             standing: Standing::Left,
@@ -377,7 +380,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Fails the callers that wait for a deletion or a rejoin, after the log has failed.
+    /// Fails the callers that wait for a deletion or a rejoin. The shard calls this when it is fenced (stopped by a log failure).
     pub(super) fn fence_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
             let leave_callers = removing.leave_callers.drain(..);

@@ -1,12 +1,18 @@
-//! Loans: the claims on disk space for snapshot files. When the volume fills up, the account *recalls* a loan, and its file must be
-//! deleted. The *reserve* is the free space that ordinary writes must leave, and a *floor* is the free space that one priority must
-//! leave.
+//! Grants disk space for temporary snapshot files.
 //!
-//! A loan's bytes count as free for puts and log entries. Otherwise: 1. a wiped peer needs a snapshot of each group; 2. the files
-//! take the leader's free space below its reserve; 3. the leader refuses puts, transfers its leaderships and deletes the files;
-//! 4. the next leader does the same.
+//! A writer asks the volume's [`Account`] for space before it writes, and gets a [`Claim`]. The claim for a snapshot file is a
+//! *loan*, because the account can take the space back. When the volume fills up, the account *recalls* the loan, and the file must
+//! be deleted.
 //!
-//! A file for a transfer may borrow from the reserve, because a replica could otherwise never move off a full volume:
+//! A loan's bytes therefore count as free for clients' writes (puts) and for log entries. Otherwise:
+//!
+//! 1. A wiped peer needs a snapshot of each group.
+//! 2. The files use up the leader's free space.
+//! 3. The leader refuses puts, transfers its leaderships and deletes the files.
+//! 4. The next leader does the same.
+//!
+//! Each [`Priority`] of work must leave some space free, which is its *floor*. The floor for log entries is the *reserve*. A file
+//! for a transfer may use part of the reserve, because a replica could otherwise never move off a full volume:
 //!
 //! | Loans | Free space that they must leave | Recalled when free space is below |
 //! |---|---|---|
@@ -20,29 +26,29 @@ use super::claim::Entry;
 use super::{Account, Claim, Ledger, NoRoom, Priority};
 use crate::types::GroupId;
 
-/// Why a snapshot file is written here.
+/// The reason for writing a snapshot file on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// A peer or an operator needs the file temporarily.
     Transfer,
     /// A sole voter keeps the file to recover from corruption. The file replaces the voter's log and its previous snapshot.
     Fallback,
-    /// Like `Fallback`, but there is no log to replace. The file frees no space, so it is written only while space is ample.
+    /// Like `Fallback`, but the file replaces no log. It frees no space, so it is written only while space is ample.
     NewFallback,
 }
 
-/// The part of a claim's record that only a loan has.
+/// The additional data of a claim that is a loan.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Loan {
     pub group: GroupId,
     /// Whether the loan exceeded 1/32 of the reserve when it was granted.
     pub is_large: bool,
-    /// The bytes by which the store grows when it installs the file.
+    /// The bytes by which the state machine's store grows when it installs the snapshot.
     pub growth_bytes: u64,
 }
 
-/// Returns the bytes that count as free for puts and log entries. Loans count as free, unless less than a quarter of the reserve is
-/// left. Recalling them has then failed to free space.
+/// Returns the bytes that count as free for puts and log entries. Loans normally count as free. They do not if less than a quarter
+/// of the reserve is left, because that shows that recalling them has not freed their space.
 pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -51,8 +57,8 @@ pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u
 }
 
 impl Account {
-    /// Grants a loan in advance ("books" it) for a snapshot file that this node will write, based on the last measurement. The
-    /// file's writer gets the claim from [`Self::take_booked`].
+    /// Grants a loan for a snapshot file that this node will write later, based on the last measurement of free space. The file's
+    /// writer gets the loan from [`Self::take_booked`].
     pub fn book(
         self: &Arc<Self>,
         group: GroupId,
@@ -97,8 +103,10 @@ impl Account {
         self.change_finished(group, |entry| entry.unwritten_bytes = 0);
     }
 
-    /// Ends a group's loans, so that its files count as used space. Returns false if a large file would then cause puts to be
-    /// refused. In that case the file remains a loan, and the caller must delete it.
+    /// Ends a group's loans, so that a replica can keep the files that it needs. Their bytes then count as used space.
+    ///
+    /// Returns false if a large file would then cause puts to be refused. In that case the file remains a loan, and the caller must
+    /// delete it.
     pub fn settle(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large = loans_of(&ledger, group).filter(|(_, entry)| self.is_large(entry.bytes()));
@@ -118,8 +126,9 @@ impl Account {
             && loans_of(&ledger, group).any(|(_, entry)| self.is_entry_recalled(&ledger, entry))
     }
 
+    /// Whether this claim is a recalled loan. Only large loans are recalled.
     pub(super) fn is_entry_recalled(&self, ledger: &Ledger, entry: &Entry) -> bool {
-        // Many small loans, which were granted while space was ample, together count as a large one.
+        // Small loans that were granted while space was ample can add up. All count as large once their sum is twice the limit.
         let bytes = entry
             .bytes()
             .max(ledger.claims.totals().small_loan_bytes / 2);
@@ -139,7 +148,7 @@ impl Account {
         bytes > self.max_small_loan_bytes()
     }
 
-    /// Returns the size of the largest loan that can be granted now, by the module's table.
+    /// Returns the size of the largest loan that can be granted now. The table in the module's documentation has the rules.
     fn lendable_bytes(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
         let totals = ledger.claims.totals();
         let bytes_above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);

@@ -1,4 +1,5 @@
-//! Writes a snapshot file under a temporary name. The file is synced as it grows, and deleted unless it is published.
+//! Writes a snapshot file under a temporary name. The file is synced as it grows. It is deleted unless the caller *publishes* it by
+//! giving it its final name.
 //!
 //! Invariants:
 //! - After an error, a file is never written, synced or published, because a failed sync may have dropped pages and marked them
@@ -24,6 +25,7 @@ pub(super) struct Temporary {
     /// The temporary name, or `None` once the file is published.
     pub(super) name: Option<String>,
     pub(super) file: Arc<dyn DiskFile>,
+    /// The disk space that was granted for the file.
     pub(super) claim: Arc<Claim>,
     pub(super) written: u64,
     unsynced: u64,
@@ -53,6 +55,7 @@ impl Temporary {
     /// Appends bytes to the file. Syncs periodically, because one large flush of dirty pages would delay the log's own syncs.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_not_failed()?;
+        // The grant of disk space is recalled when the volume fills up.
         if let Err(error) = self.claim.check_recall() {
             return Err(self.fail(error.into()));
         }
@@ -109,11 +112,13 @@ impl Drop for Temporary {
 /// Encodes a state machine's output as the chunks of a snapshot file.
 pub(super) struct Writer {
     out: Temporary,
+    /// The seed of the file's chunk and trailer checksums.
     seed: Seed,
-    /// Space for a chunk's head, followed by the current chunk's content.
+    /// Space for a chunk's header, followed by the current chunk's content.
     chunk: Vec<u8>,
     /// The content size of a full chunk. Chunk boundaries depend only on the state's bytes, so equal states give equal files.
     chunk_bytes: usize,
+    /// The checksum of all bytes written so far, for the trailer.
     sum: Hasher,
     chunks: u64,
 }
@@ -164,6 +169,7 @@ impl Writer {
     }
 
     fn put_chunk(&mut self, kind: Kind, chunk: &mut [u8]) -> io::Result<()> {
+        // `seal` fills in the chunk's header: its length, kind and checksum.
         self.seed.seal(self.chunks, kind, chunk);
         self.chunks += 1;
         self.put(chunk)

@@ -1,5 +1,8 @@
 //! The receiving side of snapshot transfers: the state of each connection, and the table of partial files that they share.
 //!
+//! The sender first *offers* a snapshot by describing its file. The receiver responds with the offset at which to resume, and the
+//! sender then streams chunks. Each partly received file occupies one *slot* of the table.
+//!
 //! ```text
 //! Incoming (one per connection)  ─ Offer ─▶ a slot in the table ─ Resume(n), Done or Refuse
 //!                                ─ Chunk ─▶ append ─ Ack ─ … ─ last byte ─▶ finish ─ Done, and the message is delivered
@@ -7,8 +10,8 @@
 //! no progress for a while        Receiver::expire deletes the file
 //! ```
 //! The methods of [`Incoming`] use the disk and may block for a long time, but never while they hold the table's lock. A thread
-//! takes a file out of its slot to work on it, and an offer that finds the slot empty is refused as *busy*. A slot therefore has
-//! at most one worker, and a hung disk blocks no second thread for it.
+//! takes a file out of its slot to work on it, and an offer that finds the slot empty is refused as *busy*. At most one thread
+//! therefore works on a slot, and a hung disk blocks only that thread.
 //!
 //! Invariants:
 //! - The number of slots stays within the limit.
@@ -41,6 +44,7 @@ pub struct Receiver {
 #[derive(Default)]
 struct Table {
     closed: bool,
+    /// The number of connections so far, which is also the id of the newest one.
     connections: u64,
     partials: BTreeMap<SlotKey, Partial>,
 }
@@ -48,6 +52,7 @@ struct Table {
 /// Identifies a slot by the sender and the group.
 type SlotKey = (NodeId, GroupId);
 
+/// A slot of the table, with its partly received file.
 struct Partial {
     offer: Offer,
     /// `None` while a thread works on it.
@@ -63,7 +68,7 @@ struct Partial {
 pub struct Ends {
     /// The sending node.
     pub from: NodeId,
-    /// The sender's incarnation, from the handshake.
+    /// The sender's incarnation (the random id of its data directory), from the handshake.
     pub incarnation: u64,
     /// This node.
     pub to: NodeId,
@@ -74,14 +79,14 @@ pub struct Incoming {
     receiver: Arc<Receiver>,
     ends: Ends,
     id: u64,
-    current: Current,
+    current: TransferState,
 }
 
 /// The transfer state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Current {
+enum TransferState {
     /// The connection waits for an offer.
-    Nothing,
+    Idle,
     /// The connection receives the file in this slot.
     Transfer(SlotKey),
     /// The connection waits for an offer after a refusal. The sender may not have seen the refusal yet, so its chunks are
@@ -115,14 +120,14 @@ impl Answer {
         Self { reply, then }
     }
 
-    fn nothing() -> Self {
+    fn no_reply() -> Self {
         let (reply, then) = (None, Then::Wait);
         Self { reply, then }
     }
 }
 
 impl Receiver {
-    /// Creates a receiver without partial files. The store deletes those of an earlier run.
+    /// Creates a receiver with an empty table. The store deletes the partial files of an earlier run.
     pub fn new(store: Arc<dyn SnapshotStore>, limits: &SnapshotLimits) -> Arc<Self> {
         Arc::new(Self {
             store,
@@ -140,7 +145,7 @@ impl Receiver {
             receiver: Arc::clone(self),
             ends,
             id: table.connections,
-            current: Current::Nothing,
+            current: TransferState::Idle,
         }
     }
 
@@ -153,6 +158,7 @@ impl Receiver {
             .into_iter()
             .partition(|(_, partial)| partial.file.is_some() && is_old(partial));
         table.partials = kept;
+        // The expired files are deleted when `expired` is dropped, after the lock is released.
         drop(table);
         expired.len()
     }
@@ -197,7 +203,7 @@ impl Table {
 }
 
 /// The result of looking up an offer in the table.
-enum Found {
+enum SlotLookup {
     /// The file exists, and has this many bytes.
     Existing(u64),
     /// A new slot is reserved. The caller must drop the evicted file, if any, without holding the lock.
@@ -211,15 +217,15 @@ impl Incoming {
     /// The caller must close the connection. The bytes received so far remain for a later connection.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<Answer, Error> {
         match (frame, self.current) {
-            (Frame::Offer(offer), Current::Nothing | Current::Refused) => {
+            (Frame::Offer(offer), TransferState::Idle | TransferState::Refused) => {
                 Ok(self.on_offer(&offer, now))
             }
-            (Frame::Chunk { offset, bytes }, Current::Transfer(key)) => {
+            (Frame::Chunk { offset, bytes }, TransferState::Transfer(key)) => {
                 self.on_chunk(key, offset, &bytes, now)
             }
-            (Frame::Chunk { .. }, Current::Refused) => Ok(Answer::nothing()),
-            (Frame::Chunk { .. }, Current::Nothing) => Err(Error::Malformed("a chunk of nothing")),
-            (Frame::Offer(_), Current::Transfer(_)) => {
+            (Frame::Chunk { .. }, TransferState::Refused) => Ok(Answer::no_reply()),
+            (Frame::Chunk { .. }, TransferState::Idle) => Err(Error::Malformed("a chunk of nothing")),
+            (Frame::Offer(_), TransferState::Transfer(_)) => {
                 Err(Error::Malformed("an offer within a transfer"))
             }
             (
@@ -261,17 +267,18 @@ impl Incoming {
         let key = (self.ends.from, offer.group);
         match self.find(key, offer, now) {
             Err(refusal) => self.refuse(refusal),
-            Ok(Found::Existing(written)) => self.resume(key, written, offer),
-            Ok(Found::New(evicted)) => {
+            Ok(SlotLookup::Existing(written)) => self.resume(key, written, offer),
+            Ok(SlotLookup::New(evicted)) => {
                 drop(evicted);
                 match self.receiver.begin(offer) {
                     Err(refusal) => {
                         self.receiver.release_slot(key);
                         self.refuse(refusal)
                     }
+                    // The store already has this snapshot, so no transfer is needed.
                     Ok(None) => {
                         self.receiver.release_slot(key);
-                        self.delivered(offer)
+                        self.complete_transfer(offer)
                     }
                     Ok(Some(file)) => {
                         self.receiver.put_back(key, file, now);
@@ -283,7 +290,7 @@ impl Incoming {
     }
 
     /// Looks for the offered file in the table, or reserves a slot for it.
-    fn find(&self, key: SlotKey, offer: &Offer, now: Duration) -> Result<Found, Refusal> {
+    fn find(&self, key: SlotKey, offer: &Offer, now: Duration) -> Result<SlotLookup, Refusal> {
         let mut table = self.receiver.table.lock();
         if table.closed {
             return Err(Refusal::Busy);
@@ -299,7 +306,7 @@ impl Incoming {
                 partial.offer.term = offer.term;
                 partial.owner = owner;
                 partial.last_progress = now;
-                return Ok(Found::Existing(written));
+                return Ok(SlotLookup::Existing(written));
             }
             evicted = table.partials.remove(&key);
         } else if let Some(oldest) = table.evict_if_full(self.receiver.max_partials)? {
@@ -312,11 +319,11 @@ impl Incoming {
             last_progress: now,
         };
         table.partials.insert(key, reserved);
-        Ok(Found::New(evicted))
+        Ok(SlotLookup::New(evicted))
     }
 
     fn resume(&mut self, key: SlotKey, offset: u64, offer: &Offer) -> Answer {
-        self.current = Current::Transfer(key);
+        self.current = TransferState::Transfer(key);
         let then = if offset == offer.bytes {
             Then::Finish
         } else {
@@ -326,12 +333,13 @@ impl Incoming {
     }
 
     fn refuse(&mut self, refusal: Refusal) -> Answer {
-        self.current = Current::Refused;
+        self.current = TransferState::Refused;
         Answer::new(Frame::Refuse(refusal), Then::Wait)
     }
 
-    fn delivered(&mut self, offer: &Offer) -> Answer {
-        self.current = Current::Nothing;
+    /// Ends the transfer, and returns the `InstallSnapshot` message for delivery.
+    fn complete_transfer(&mut self, offer: &Offer) -> Answer {
+        self.current = TransferState::Idle;
         let Ends {
             from,
             incarnation,
@@ -378,7 +386,7 @@ impl Incoming {
     /// # Errors
     /// As [`Incoming::on_frame`].
     pub fn finish(&mut self) -> Result<Answer, Error> {
-        let Current::Transfer(key) = self.current else {
+        let TransferState::Transfer(key) = self.current else {
             return Err(Error::Malformed("nothing to finish"));
         };
         let (file, offer) = {
@@ -391,7 +399,7 @@ impl Incoming {
             return Ok(self.abort(key, &error));
         }
         self.receiver.release_slot(key);
-        Ok(self.delivered(&offer))
+        Ok(self.complete_transfer(&offer))
     }
 
     fn abort(&mut self, key: SlotKey, error: &SnapshotError) -> Answer {
@@ -404,7 +412,7 @@ impl Incoming {
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let Current::Transfer(key) = self.current else {
+        let TransferState::Transfer(key) = self.current else {
             return;
         };
         if let Some(partial) = self.receiver.table.lock().partials.get_mut(&key) {

@@ -64,7 +64,7 @@ pub fn check_state_machine<M, V, C>(
     );
     let outputs = apply(&machine, GROUP, &entries, 1);
     let state = (check.inspect)(&machine, GROUP);
-    // Outputs and states may name their group, so the other group has a run of its own.
+    // Outputs and states may contain the group id, so the expected values for `OTHER` come from a separate run.
     let other_group_dir = dir();
     let other_machine = (check.open)(other_group_dir.path());
     let other_outputs = apply(&other_machine, OTHER, &entries, 1);
@@ -319,14 +319,15 @@ fn apply<M: StateMachine>(
 /// A snapshot in memory: the machine's state, and the files that accompany it.
 struct Snapshot {
     parts: std::vec::IntoIter<(String, Vec<u8>)>,
+    /// The name and content of each file that has not been read yet.
     current_part: io::Cursor<Vec<u8>>,
 }
 
 /// Collects a snapshot as named parts. The first part is the main state, and has an empty name.
 #[derive(Default)]
-struct Written(Vec<(String, Vec<u8>)>);
+struct SnapshotParts(Vec<(String, Vec<u8>)>);
 
-impl Write for Written {
+impl Write for SnapshotParts {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0.is_empty() {
             self.0.push((String::new(), Vec::new()));
@@ -340,7 +341,7 @@ impl Write for Written {
     }
 }
 
-impl SnapshotOut for Written {
+impl SnapshotOut for SnapshotParts {
     fn begin_file(&mut self, name: &str) -> io::Result<()> {
         if self.0.is_empty() {
             self.0.push((String::new(), Vec::new()));
@@ -352,7 +353,7 @@ impl SnapshotOut for Written {
 
 impl Snapshot {
     fn of(mut view: Box<dyn SnapshotView>) -> Self {
-        let mut written = Written::default();
+        let mut written = SnapshotParts::default();
         view.write_to(&mut written).expect("it writes its snapshot");
         let mut parts = written.0.into_iter();
         let state = parts.next().unwrap_or_default().1;

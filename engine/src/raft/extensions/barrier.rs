@@ -26,9 +26,9 @@
 //! A configuration reaches the barrier if the index of the change that created it is at least the barrier's index. J thus refuses K
 //! in step 4. Raft's limit of one vote per term applies too. The snapshot makes the replica a member, and ends the barrier's rules.
 //!
-//! A witness is a member that votes but stores no data. It has its vote as soon as it is added, so it stores its barrier durably
-//! before it asks to join. Each quorum may depend on the witness from then on, so the group might be unable to confirm another
-//! barrier after a restart. Any other joining replica keeps its barrier in memory, and requests a new one after a restart.
+//! A witness is a member that votes but stores no data. It is a voter as soon as it is added, and each quorum may then depend on
+//! it. The group might thus be unable to confirm another barrier after the witness restarts. A witness therefore stores its barrier
+//! durably before it asks to join. Any other joining replica keeps its barrier in memory, and requests a new one after a restart.
 //!
 //! A quarantined replica, which may have lost votes or entries, gets a barrier in the same way. It never votes, and uses the
 //! barrier only to recognize outdated removal notices ([`super::quarantine`]).
@@ -36,9 +36,9 @@
 //! # A barrier without a quorum
 //!
 //! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's
-//! barrier. The first voter is part of each quorum, however, so no change can have been committed without it. That voter therefore
-//! returns the index of its configuration as the barrier, whether or not it leads. A leader refuses any other change after which
-//! each quorum would need a replica without a barrier.
+//! barrier. The first voter is part of every quorum, however, so no change can have been committed without it. That voter therefore
+//! returns the index of its configuration as the barrier, whether or not it leads. In all other cases, a leader refuses a change
+//! that would leave no quorum of replicas that can already vote.
 
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
@@ -57,7 +57,7 @@ pub(in crate::raft) struct Barrier {
     pub nonce: u64,
     /// The term of the response and the committed index in it. The entry was committed in that term or an earlier one.
     pub entry: Option<(Term, Index)>,
-    /// The term in which a leader has sent a snapshot that does not cover the barrier, and that snapshot's index.
+    /// The leader's term and the snapshot's index, if this replica has declined a snapshot that does not cover the barrier.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -70,11 +70,14 @@ impl Barrier {
         }
     }
 
-    /// Whether a snapshot includes the barrier's entry, or is from a later term. A quorum recovery may have discarded the entry.
+    /// Whether a snapshot includes the barrier's entry, or is from a later term. A later term is enough because a forced recovery
+    /// from a loss of quorum may have discarded the entry.
     ///
-    /// A snapshot that reaches the index needs no minimum term. A barrier without a quorum has the term of its sender's last
-    /// committed entry, which may be a later entry. The sender can lose that commit index in a crash, and could not commit the
-    /// entry again without this replica.
+    /// A snapshot that reaches the barrier's index is accepted even if its term is lower. Otherwise:
+    ///
+    /// 1. A voter issues a barrier without a quorum. It has the term of that voter's last committed entry, which follows the index.
+    /// 2. The voter loses that commit index in a crash, so its snapshots have a lower term.
+    /// 3. The voter cannot commit the entry again without this replica, which declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
         self.entry.is_some_and(is_covered)
@@ -82,7 +85,7 @@ impl Barrier {
 }
 
 impl Membership {
-    /// Returns the barrier that a joining witness has stored with its membership.
+    /// Returns the barrier that a joining witness has stored. It is kept in the `commit` field of the membership's history summary.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.history_summary()?.commit;
         (index > Index::ZERO).then_some((term, index))
@@ -101,8 +104,8 @@ impl Configuration {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
 
-    /// Whether each quorum includes this node. Only the outgoing half of a joint configuration counts, because a candidate may
-    /// still use the previous configuration.
+    /// Whether every quorum includes this node. Only the old voters of a joint configuration count, because a candidate may still
+    /// use the previous configuration.
     pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
@@ -161,7 +164,8 @@ impl Group {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };
-        // Each response is a valid barrier. Only the lowest one lets the replica vote in the configuration that has added it.
+        // Each response is a valid barrier. The lowest is kept, because a higher one may lie after the change that added this
+        // replica, and would then prevent it from voting in that configuration.
         let is_lowest = barrier.entry.is_none_or(|(_, current)| index < current);
         if is_lowest {
             barrier.entry = Some((term, index));
@@ -189,8 +193,8 @@ impl Group {
     /// Whether this replica may vote for a candidate that has applied the configuration changes up to index
     /// `candidate_configuration`.
     ///
-    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate whose vote a later
-    /// change has removed. Otherwise:
+    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate that a later change
+    /// has removed from the voters. Otherwise:
     ///
     /// 1. A group of three removes K, which has that change in its log but has not applied it.
     /// 2. The other two commit more entries.
@@ -206,7 +210,7 @@ impl Group {
             Votes::FromBarrier => self
                 .barrier()
                 .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
-            // `InNewerConfiguration` is enforced separately, by `own_incarnation_may_vote`.
+            // `own_incarnation_may_vote` checks the additional condition of `InNewerConfiguration`.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
                     || self.configuration.votes(candidate)
@@ -225,9 +229,11 @@ impl Group {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let may_issue = is_member
+            // A replica whose data directory differs from the one that its group has recorded may have lost entries.
             && !self.is_uncounted()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
+            // After a restart, the log must first be scanned for unapplied configuration changes.
             && !self.log.has_unknown_kinds()
             && self
                 .logged_configurations()
@@ -242,12 +248,15 @@ impl Group {
 
     /// Whether this leader knows that the voter can vote without a further barrier.
     ///
-    /// A witness's join request says whether it has its barrier. The request may be from an earlier replica, so it counts only
-    /// for a change that adds no other voter. The former voters can then confirm another barrier.
+    /// That holds for the leader itself, and for a peer that has replicated the change that added it.
+    ///
+    /// It also holds for a witness whose join request reports a barrier. That request may be from an earlier replica, so it counts
+    /// only for a change that adds no other voter. The existing voters can then confirm another barrier.
     fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
+        // Test scenarios can add voters that skip the joining protocol.
         #[cfg(feature = "scenarios")]
         if self.has_blank_voters {
             return true;
@@ -268,9 +277,9 @@ impl Group {
     /// A change of the voters must meet three conditions:
     ///
     /// - A quorum of the present voters needs no barrier, because a pending change can prevent barriers without a quorum.
-    /// - At least one voter of `next` with data has the log. A leader would otherwise send the witnesses no entries, and could
-    ///   confirm no read.
-    /// - A quorum of `next` needs no barrier, or else that voter is part of each quorum of `next`.
+    /// - At least one voter of `next` is not a witness and needs no barrier. A leader would otherwise send the witnesses no
+    ///   entries, and could confirm no read.
+    /// - A quorum of `next` needs no barrier, or else such a voter is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_quorum_without_barriers =
             |it: &Configuration| it.has_quorum_of(|id| self.needs_no_barrier(id, it));

@@ -3,18 +3,14 @@
 //! Raft assumes that an index and a term identify one entry (Raft §5.3). Two mistakes break that assumption, because they reuse
 //! indexes and terms:
 //!
-//! - A **second founding**: the group is bootstrapped again on empty disks.
+//! - A **second founding**: the group is bootstrapped (founded) again on empty disks.
 //! - A **branch**: a majority is restored from earlier copies of its disks, and accepts new writes.
 //!
-//! Replicas detect both by comparing random numbers ([`super::history`]). This module uses these terms:
+//! Replicas detect both by comparing random numbers ([`super::history`]). Each leader draws a number for its term. That number and
+//! the term's position in the log form a **mark**. The mark of the leader that wrote entry 1 identifies the founding.
 //!
-//! | Term | Meaning |
-//! |---|---|
-//! | **Mark** | A random number that a leader draws for its term, with the position of that term in the log. |
-//! | **Founding** | The bootstrap of a group. The mark of the leader that wrote entry 1 identifies it. |
-//! | **Lineage** | The marks that a replica knows: that of the founding, and those of the latest terms. |
-//! | **Summary** | A lineage with the replica's last committed entry, as replicas exchange it ([`HistorySummary`]). |
-//! | **Incarnation** | The random id of a node's data directory ([`super::incarnation`]). |
+//! A replica keeps the marks of the founding and of the latest terms, which are its **lineage**. Replicas exchange their lineages
+//! and last committed entries in a [`HistorySummary`]. Two different marks for one term prove that the histories differ:
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
@@ -23,7 +19,8 @@
 //! ```
 //!
 //! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
-//! the incarnations that their memberships have recorded. Two foundings on different disks share none.
+//! **incarnations** instead: the random ids of the members' data directories, which each membership records
+//! ([`super::incarnation`]). Two foundings on different disks have no incarnation in common.
 
 use std::collections::BTreeSet;
 
@@ -61,14 +58,15 @@ impl Mark {
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
-    /// The random number of the leader that wrote entry 1. An imported group has none, nor has one that an earlier release created.
+    /// The random number of the leader that wrote entry 1. `None` if the group was imported, or created by an earlier release.
     pub founding: Option<u32>,
     /// The marks, in ascending order of term.
     pub marks: Box<[Mark]>,
 }
 
 impl Lineage {
-    /// Returns the part that is known to describe `log`. A follower stores its leader's lineage before it has all the entries.
+    /// Returns the lineage with only the marks that are known to describe `log`. The others must be omitted because a follower
+    /// stores its leader's lineage before it has all the entries.
     pub(in crate::raft) fn within(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -123,7 +121,8 @@ impl Lineage {
         })
     }
 
-    /// Returns how many of the oldest marks are never dropped: one if the founding is unknown, and else none. Otherwise:
+    /// Returns how many of the oldest marks are never dropped. If the founding is unknown, the oldest mark stays to identify the
+    /// history. Otherwise:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
@@ -188,8 +187,8 @@ impl HistorySummary {
 
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`.
     ///
-    /// The check needs the mark of that entry's term, and the next mark. A lineage with only a few later marks is too short to have
-    /// dropped any. A gap in it comes from a leader of an earlier release, which draws no marks.
+    /// The check needs the mark of that entry's term, and the next mark. A missing mark counts as dropped only if many later marks
+    /// exist. In a shorter lineage, the gap comes from a leader of an earlier release, which draws no marks.
     pub(in crate::raft) fn has_dropped_marks_to_check(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -199,9 +198,9 @@ impl HistorySummary {
             && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
     }
 
-    /// Returns this summary as if it were a leader's, if its log would win the vote of `other` (Raft §5.4.1).
+    /// Returns this summary with `leads` set if its log would win the vote of `other` (Raft §5.4.1).
     ///
-    /// Its uncommitted entries then count in [`Self::contradicts`].
+    /// Such a replica could become the leader of `other`, so [`Self::contradicts`] must consider its uncommitted entries too.
     pub(in crate::raft) fn as_candidate_of(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -240,7 +239,7 @@ pub(in crate::raft) enum Relation {
     Foreign,
 }
 
-/// One side of a comparison.
+/// The facts about one replica that a comparison of histories uses. The two compared replicas are its *sides*.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
     /// The stored lineage of a [quarantined](super::quarantine) replica, which may have lost its log. It still shows the founding.
@@ -291,8 +290,8 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left, or runs an earlier release, reports only a membership. That may share no member with this
-            // side's, so it is accepted unless an incarnation contradicts it.
+            // A node that has left, or runs an earlier release, reports only a membership. The two memberships may have no member
+            // in common, so the same founding is assumed unless an incarnation contradicts it.
             let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
@@ -313,7 +312,7 @@ impl Evidence<'_> {
 
     /// Whether this side may be an initial member of the other side's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // Only this side knows its founding mark, so its group may have been created after the other side's.
+        // Only a newer release records a founding mark. If this side has one, its group may be newer than the other side's.
         let may_be_newer_group =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

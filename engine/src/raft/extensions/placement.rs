@@ -4,8 +4,8 @@
 //! node fails. In plain Raft, the restarted node would then lead no group, and the other nodes would keep all the load.
 //!
 //! The preferred leader therefore requests a leadership transfer when it is back. The leader waits until that replica has caught
-//! up, because a transfer blocks writes until its target has the whole log. A replica does not request a leadership that it has
-//! transferred away, for example at an operator's request or because its disk is full.
+//! up, because a transfer blocks writes until its target has the whole log. A replica that has transferred the leadership away does
+//! not request it back. The transfer had a reason, such as an operator's request or a full disk.
 //!
 //! A node that leads too many groups offers some to other voters (`shard/spread.rs`). The offer is a
 //! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
@@ -24,7 +24,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, has election priority 0, and has not transferred the leadership away.
+    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. It must also have the
+    /// highest election priority, which is 0.
     pub fn misses_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -89,7 +90,8 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // A busy peer has also caught up if it holds the log as it was a few ticks ago. A new leader has no such record yet.
+        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the leader's
+        // last index of a few ticks ago. That index is sampled every `WITNESS_DELAY_TICKS`, so a new leader has no sample yet.
         let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS;
         let is_caught_up = |peer: &Progress| {
             peer.is_near(commit, PROMOTION_LAG)

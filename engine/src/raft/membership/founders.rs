@@ -1,13 +1,12 @@
 //! Digests of a group's initial members (its **founders**), which show whether a `Bootstrap` call repeats the one that created the
 //! group.
 //!
-//! A controller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the original
+//! A caller may repeat its `Bootstrap` after the members have changed. A membership therefore keeps two digests of the original
 //! call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
-//! The digests are encoded as a [note](crate::compat::notes), so a release that does not know them still reads the membership. In
-//! memory they are kept in `Membership::formats`, although they are unrelated to command formats: the released `Membership` cannot
-//! gain a private field.
+//! The digests are encoded as a [note](crate::compat::notes), an optional extension that earlier releases ignore. In memory they
+//! are kept in the unrelated field `Membership::formats`, because a new private field would break the released API of `Membership`.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -19,7 +18,8 @@ use crate::compat::notes::Note;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// If the founders are unknown, a call is a repetition when this many of its members, or all of them, are still members.
+/// The number of a call's members that must still be in the group for the call to count as a repetition. This rule applies only if
+/// the founders are unknown. A call with fewer members needs all of them.
 ///
 /// One is too few, because the called node is itself a member of any group that it is asked to create.
 const MIN_COMMON_MEMBERS: usize = 2;
@@ -106,7 +106,7 @@ impl Membership {
         self.formats.founders = Founders(Some(Digests::of(&self.members)));
     }
 
-    /// Takes the founders of another membership of this group, if that one has them.
+    /// Copies the founders from another membership of this group, if that membership knows them.
     pub(in crate::raft) fn keep_founders_of(&mut self, other: &Self) {
         self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
     }
@@ -132,7 +132,8 @@ impl Membership {
         let mut common = pairs.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.0 {
             Some(founders) if founders == requested => true,
-            // A caller that has corrected an address repeats the corrected call.
+            // The ids and roles are the original ones, but an address differs. The call may list addresses that were corrected
+            // since, so it must match the present addresses.
             Some(founders) => {
                 founders.roles == requested.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
