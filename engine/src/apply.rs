@@ -1,8 +1,8 @@
 //! The apply stage: passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
 //! The stage works in rounds, each over a batch of tasks from one shard (an event loop that runs many groups). Slow rounds run
-//! outside the shard's loop, so that the state machine delays no tick and no other shard. A group whose state fails is halted at
-//! once: none of its entries reaches the state machine until that state has been replaced.
+//! outside the shard's loop, so that the state machine delays no tick and no other shard. The state machine may fail for a single
+//! group. That group is then **halted**: none of its entries is applied until its state has been replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -118,12 +118,12 @@ impl<M: StateMachine, P> Applier<M, P> {
             self.on_outputs(&entries[..count], outputs, &mut round);
             entries.drain(..count);
         }
-        entries.shrink_to(IDLE_ITEMS);
+        entries.shrink_to(IDLE_ITEMS); // frees the memory of a large round
         self.deferred = entries;
         Ok(round)
     }
 
-    /// Returns a task that applies the entries deferred by [`Self::try_run`], if there are any.
+    /// Returns an empty task if [`Self::try_run`] has deferred entries. The round that runs the task applies them.
     pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
         let (group, _) = self.deferred.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
@@ -139,6 +139,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         let mut round = Applied::default();
         let mut tasks = tasks.into_iter();
         while let Some(task) = tasks.next() {
+            // The blocks of later tasks are loaded into the CPU cache meanwhile.
             prefetch::blocks(|distance| match tasks.as_slice().get(distance)? {
                 ApplyTask::Apply(_, blocks) => Some(blocks),
                 _ => None,
@@ -161,7 +162,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Attach(group, group_state) => {
                     self.group_states.insert(group, group_state);
                 }
-                // No waiting proposal of any group will get its output here.
+                // The shard has stopped, so no waiting proposal will get an output.
                 ApplyTask::GiveUp => {
                     for group_state in self.group_states.values_mut() {
                         group_state.abandon(&mut round.completions);
@@ -170,7 +171,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Apply(group, blocks) => {
                     entries.extend(blocks.iter().flat_map(|b| b.entries().map(|e| (group, e))));
                 }
-                // The applied index advances without a call of the state machine.
+                // A witness has no state. Its applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
                 ApplyTask::Stop(group, error) => {
                     self.apply(&mut entries, &mut round)?;
@@ -512,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn every_waiter_is_told_what_became_of_its_entry() {
+    fn each_waiting_proposal_gets_the_outcome_of_its_entry() {
         for (case, tasks, outcomes) in [
             (
                 "in order",

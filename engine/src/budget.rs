@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_taken_up_to_the_limit_and_given_back() {
+    fn bytes_are_reserved_up_to_the_limit_and_released_on_drop() {
         let budget = Budget::new(10);
         let larger = budget.take(11).expect("nothing else waits");
         assert!(budget.take(1).is_none());

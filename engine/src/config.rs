@@ -16,6 +16,7 @@ const MAX_TICK_SECONDS: u64 = 3600;
 const MAX_TICKS: u64 = 1 << 20;
 /// The maximum election priority, which also multiplies an election timeout.
 const MAX_PRIORITY: u64 = 1000;
+// The longest election timeout must fit in 32 bits, even at the maximum priority.
 const _: () = assert!(MAX_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
 /// A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
 const MAX_PROPOSAL_BYTES: u64 = 7 << 20;
@@ -26,10 +27,10 @@ const _: () = assert!(MAX_PROPOSAL_BYTES < MAX_BLOCK_BYTES as u64 / 2);
 pub struct Config {
     /// The id of this node.
     pub node: NodeId,
-    /// The random id that this node's data directory got when it was created; 0 in tests without a data directory.
+    /// The random id that this node's data directory got when it was created. It is 0 in tests without a data directory.
     pub incarnation: u64,
     /// The newest command format version that this node's state machine supports. The state machine defines these versions,
-    /// starting at 1. A group's membership records which version all its members support, and only that one may be used.
+    /// starting at 1. A group may use a version only after its membership has recorded that all members support it.
     pub command_format: u32,
     /// The number of shards, which are the event loops that run the groups. Default: the number of cores.
     pub shards: u32,
@@ -67,7 +68,7 @@ pub struct Config {
     pub entry_cache_bytes: usize,
     /// The timeout of a request that was forwarded to the leader, in ticks.
     pub forward_ticks: u32,
-    /// The ticks after which a group's preferred leader asks to get the leadership back, if another node was elected in its
+    /// The ticks that a group's preferred leader waits before it requests the leadership, if another node was elected in its
     /// absence. 0 disables this request.
     pub lead_again_ticks: u32,
     /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
@@ -124,7 +125,7 @@ impl Config {
             shards: u32::try_from(cores).unwrap_or(1),
             tick: Duration::from_millis(100),
             limits: Limits {
-                rest_ticks: 144_000, // four hours
+                rest_ticks: 144_000, // an idle group suspends its heartbeats for up to four hours
                 commit_notice: CommitNotice::OnDemand,
                 ..Limits::default()
             },

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashSet;
 
-/// A set of shared values. Unused values are removed whenever the set has doubled in size since their last removal.
+/// A set of shared values. Unused values are removed each time that the set has doubled in size.
 #[derive(Debug)]
 pub(crate) struct Interner<T: ?Sized> {
     values: FxHashSet<Arc<T>>,
@@ -46,8 +46,8 @@ mod tests {
         let mut interner = Interner::default();
         let (mut first, mut second) = (Arc::new(0), Arc::new(0));
         interner.intern(&mut first);
-        for passing in 1..1000 {
-            interner.intern(&mut Arc::new(passing));
+        for unused in 1..1000 {
+            interner.intern(&mut Arc::new(unused));
         }
         interner.intern(&mut second);
         assert!(Arc::ptr_eq(&first, &second));

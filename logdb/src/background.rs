@@ -1,13 +1,13 @@
 //! The log's background thread, which does the work that no batch should wait for. It frees old segments after moving their live
-//! records (`compact`), and prepares the files of future segments (`reserve`).
+//! records (module `compact`), and keeps a pool of preallocated files for future segments (module `reserve`).
 //!
 //! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the
 //! state's lock with the writer, so a slow read of an old block delays no append.
 //!
 //! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
 //! - A rewrite that frees space for the next segment waits until the active one is three quarters full, because many records
-//!   die before then. Rewriting at a segment's start doubles the p99 latency.
-//! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. It may be one segment larger
+//!   are superseded before then. Rewriting at a segment's start doubles the p99 latency.
+//! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. The log may be one segment larger
 //!   meanwhile. Fast growth or a full disk ends the pauses.
 
 use std::io;
@@ -18,7 +18,7 @@ use crate::compact::Compactor;
 use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
-/// The interval at which the thread checks the free space while the disk is full, or while the log has optional spare files.
+/// The interval at which the thread checks the free space while the disk is full, or while the pool has more files than it needs.
 const RETRY: Duration = Duration::from_millis(200);
 /// The log counts as growing slowly if its previous segment was active for longer than this.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
@@ -40,8 +40,8 @@ impl Background {
         }
     }
 
-    /// Does a bounded amount of each kind of work, and returns whether more is ready. After an error the log lacks its prepared
-    /// files and therefore refuses new entries, until a later round succeeds.
+    /// Runs one round, with a bounded amount of each kind of work. Returns whether more work is ready. After an error the log lacks
+    /// files for its next segments, and refuses new entries until a later round succeeds.
     pub(crate) fn turn(&mut self) -> io::Result<bool> {
         let has_compacted = self.compactor.turn();
         self.pool_status = self.shared.reserve.turn()?;
@@ -68,6 +68,7 @@ impl Background {
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
+            // The warning is not repeated until the pool has had space again.
             has_warned = turn.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
             match turn {
                 Ok(true) => {}

@@ -16,11 +16,11 @@
 //! |---|---|
 //! | `format`, `disk` | The bytes of a segment, and the assumptions about the disk |
 //! | `state`, `writer` | Appends and reads, and group commit |
-//! | `recover`, `index_file` | Recovery after a crash, and the index files that spare a start from reading full segments |
-//! | `compact`, `reserve`, `background` | Freeing old segments, preparing new ones, and the thread that does both |
+//! | `recover`, `index_file` | Recovery after a crash, and the index files that it reads instead of full segments |
+//! | `compact`, `reserve`, `background` | Freeing old segments, the pool of files for new ones, and the thread for both |
 //! | `directory` | The directory's lock and identity |
 //! | `inspect`, `dump` | Reading the log of a stopped node |
-//! | `damage`, `repair`, `repair_file` | Finding corruption, and quarantining the groups that it affects |
+//! | `damage`, `repair`, `repair_file` | Finding corruption, and discarding the entries of the groups that it affects |
 //! | `snapshots` | The snapshot files, which have a directory of their own |
 //!
 //! Batches are written by the log's thread, or by a caller of [`LogDb::append_durable`] that finds the writer idle. By default a
@@ -163,6 +163,7 @@ impl LogDb {
         options.validate()?;
         let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
         let (dir, identity) = (options.dir.clone(), options.identity);
+        // An empty log must not keep a stored incarnation, because it may have lost votes that were cast under that id.
         let renew = |incarnation| match origin {
             IncarnationOrigin::Generated => Ok(incarnation),
             IncarnationOrigin::Stored => directory::renew(&dir, identity),
@@ -214,7 +215,7 @@ impl LogDb {
         Ok((Arc::new(log), writer))
     }
 
-    /// Recovers the log on `disk`. If the log is empty, `renew` maps its stored incarnation to the one that it will use.
+    /// Recovers the log on `disk`. `incarnation` is the directory's random id. If the log is empty, `renew` returns the id to use.
     fn recover(
         disk: Arc<dyn Disk>,
         incarnation: u64,
@@ -223,7 +224,7 @@ impl LogDb {
     ) -> Result<(Self, Writer), Error> {
         options.validate()?;
         if let Ok(volume) = disk.volume() {
-            options.fit_to(volume);
+            options.fit_to(volume); // a small volume gets smaller segments
         }
         let scanner = Scanner {
             disk: &*disk,
@@ -284,6 +285,7 @@ impl LogDb {
         } = self.shared.options;
         let packed = pack::pack(writes, compression);
         let state = &self.shared.state;
+        // The closure adds the writes to the pending batch. `put_durable` then waits until that batch is durable.
         let waited = state.put_durable(self.writer.as_deref(), |state| {
             state.check_open()?;
             Ok::<_, LogError>(state.append_waiting(writes, packed, batch_bytes))
@@ -315,8 +317,8 @@ impl LogDb {
             .collect()
     }
 
-    /// Returns each group's description (the engine's metadata) as of the time when the log was opened. The result is empty once
-    /// the engine has called [`Log::take_stored_groups`].
+    /// Returns the metadata that the engine had stored for each group when the log was opened. The result is empty once the engine
+    /// has called [`Log::take_stored_groups`].
     pub fn descriptions(&self) -> Vec<(GroupId, bytes::Bytes)> {
         let state = self.shared.state.lock();
         let stored = state.stored.iter();
@@ -379,6 +381,7 @@ impl Drop for LogDb {
 /// The parts of a recovered log that is ready for writes.
 struct Recovered {
     state: State,
+    /// The pool of files for future segments.
     reserve: Reserve,
     /// The index file of the active segment, so far only in memory.
     index_file: Option<IndexFile>,
@@ -396,7 +399,7 @@ fn prepare(
     let spares = clean_up(&disk, options)?;
     let mut dead = Vec::new();
     for id in scan.dead {
-        // Its length decides whether it becomes a spare.
+        // The segment is no longer needed. Its length decides whether its file is kept for reuse, as a spare.
         let file = disk.open(&id.file_name()).and_then(|file| file.len());
         dead.push((id, file.map_err(Error::io("opening a segment"))?));
     }
@@ -412,6 +415,7 @@ fn prepare(
     };
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
+        // `is_closed` means that the log was shut down cleanly, so that its tail cannot be torn.
         if !scan.is_closed {
             let file = scan.table.active_file();
             recover::zero_range(file.as_ref(), active.end, active.file_bytes)?;
@@ -427,7 +431,8 @@ fn prepare(
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, wanted);
     let active = scan.index_files.pop();
-    // A full segment becomes the active one again if its successor has no valid batch.
+    // Recovery has read the index file instead of the segment if `is_stored` is set. That includes the active segment if it was
+    // full, and became active again because its successor has no valid batch.
     let is_active_unread = active.as_ref().is_some_and(|a| a.is_stored) && !scan.is_closed;
     let index_file = active.map(|active| active.index_file);
     let index_file = index_file.or(is_empty.then(IndexFile::default));
@@ -438,6 +443,7 @@ fn prepare(
         let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
         scan.table.push(segment);
     }
+    // A full (sealed) segment without an index file gets one. After a crash, the unread segments are verified later.
     let mut unread = Vec::new();
     for sealed in scan.index_files {
         let file_bytes = scan.table.file_bytes(sealed.segment);
@@ -465,7 +471,7 @@ fn prepare(
     })
 }
 
-/// Deletes the active segment's index file, and all that recovery did not use. Returns the segments that still have one.
+/// Deletes the active segment's index file, and each index file that recovery did not use. Returns the segments that keep theirs.
 fn prune_index_files(
     known: &[IndexedSegment],
     disk: &dyn Disk,
@@ -482,7 +488,7 @@ fn prune_index_files(
     Ok(kept)
 }
 
-/// Deletes partly created files, and returns the names of the usable spare files.
+/// Deletes partly created files, and returns the names of the usable spares, which are preallocated files for future segments.
 fn clean_up(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names.iter().filter(|name| reserve::is_half_made(name)) {
@@ -539,7 +545,7 @@ impl Log for LogDb {
         self.shared.state.put(|state| {
             state.check_open()?;
             state.append(&batch, packed, batch_bytes);
-            self.shared.check_queue(state);
+            self.shared.check_queue(state); // updates `is_behind`, which makes `room` report a busy log
             Ok(())
         })
     }
@@ -578,10 +584,12 @@ impl Log for LogDb {
         }
     }
 
+    /// Whether the disk has reserved space for a few small entries, even if it is otherwise full.
     fn has_reserve(&self) -> bool {
         self.shared.reserve.has_space_for(Priority::Control)
     }
 
+    /// Whether a full disk still accepts this group's entries, because its quorum needs them to free space.
     fn has_reserve_for(&self, group: GroupId) -> bool {
         self.account().is_needed_by(group) && self.shared.reserve.has_space_for(Priority::Freeing)
     }

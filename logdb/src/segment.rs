@@ -1,5 +1,8 @@
 //! The table of the segments in use, which locates each batch and counts each segment's live bytes.
 //!
+//! A segment is a log file that holds batches. A batch is one durable write, and each of its items is one change of one group. New
+//! batches go to the newest segment, which is called *active*.
+//!
 //! An item is *live* until a later item supersedes it. A segment without live items can be freed.
 //!
 //! Invariant: neither segment ids nor batch sequence numbers have gaps. A batch is therefore found by its sequence number alone,
@@ -51,7 +54,7 @@ pub(crate) struct Segment {
     pub(crate) file_bytes: u64,
     /// The sequence number of its first batch.
     first_sequence: u64,
-    /// Page number of each batch.
+    /// The start of each batch, in pages from the start of the file.
     pages: Vec<u32>,
     /// The offset of the next batch.
     pub(crate) end: u64,
@@ -102,8 +105,9 @@ impl Segment {
 
 /// The means by which a segment is read.
 pub(crate) enum Contents {
-    /// Bytes that cannot be mapped at the moment are read from the file.
+    /// A memory map, and the file as a fallback for bytes that cannot be mapped at the moment.
     Mapped(Map, Arc<dyn DiskFile>),
+    /// The file alone, from which reads are copied.
     InFile(Arc<dyn DiskFile>),
     /// The segment cannot be opened.
     Closed(Arc<io::Error>),
@@ -115,10 +119,10 @@ pub(crate) struct SegmentTable {
     segments: VecDeque<Segment>,
     /// The batches that have no position in a segment yet, by sequence number.
     unwritten: BTreeMap<u64, Unwritten>,
-    /// The batch after which compaction is worth running, which may not be durable yet. It is set when a segment
-    /// loses its last live item, or `superseded_bytes` reaches the size of a segment.
-    died_at: Option<u64>,
-    /// The bytes that were superseded since `died_at` was last set.
+    /// The sequence number of a batch that makes compaction worthwhile once it is durable. It is set when a batch supersedes the
+    /// last live item of a segment, or when `superseded_bytes` reaches the size of a segment.
+    compact_after: Option<u64>,
+    /// The bytes that were superseded since `compact_after` was last set.
     superseded_bytes: u64,
     /// The disk on which full segments are opened. It is `None` during recovery, when no entries are read.
     disk: Option<Arc<dyn Disk>>,
@@ -127,7 +131,7 @@ pub(crate) struct SegmentTable {
     open: RefCell<Vec<SegmentId>>,
     /// The number of reads of full segments, which serves as the clock for closing the least recently read one.
     reads: Cell<u64>,
-    /// The directory's lock, which each memory map keeps alive.
+    /// The lock of the log's directory. Each memory map holds it, so that no other process changes a mapped file.
     guard: Option<Arc<dyn Send + Sync>>,
     /// Whether the log is closed. Reads then copy from the file, and create no maps.
     is_closed: bool,
@@ -137,7 +141,7 @@ pub(crate) struct SegmentTable {
 #[derive(Default)]
 struct Unwritten {
     live_bytes: u64,
-    /// The value for the segment that will hold the batch. A later batch can supersede its items before it is written.
+    /// The value of `Segment::last_superseded_by` for this batch. A later batch can supersede its items before it is written.
     last_superseded_by: u64,
 }
 
@@ -165,7 +169,8 @@ impl SegmentTable {
         active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
     }
 
-    /// Skips a hole in the active segment, which ends at offset `end` and held the batches `sequences`.
+    /// Skips a corrupt range that a log repair has discarded (a hole). The range ends at offset `end` of the active segment, and
+    /// held the batches `sequences`.
     pub(crate) fn skip(&mut self, sequences: std::ops::Range<u64>, end: u64) {
         for sequence in sequences {
             self.place(sequence, 0); // a lost batch has no live items, so it is never read
@@ -181,12 +186,12 @@ impl SegmentTable {
         self.max_open = open_segments::max_open();
     }
 
-    /// Sets the guard that each new memory map keeps alive.
+    /// Sets the directory lock that each new memory map holds.
     pub(crate) fn guard_maps(&mut self, guard: Arc<dyn Send + Sync>) {
         self.guard = Some(guard);
     }
 
-    /// Drops all maps and the guard, and makes later reads copy from the files. A reader keeps its map until it drops its bytes.
+    /// Drops all maps and the directory lock. Later reads copy from the files. A reader keeps its map until it drops its bytes.
     pub(crate) fn release_maps(&mut self) {
         self.guard = None;
         self.is_closed = true;
@@ -213,14 +218,14 @@ impl SegmentTable {
         })?;
         drop(opened);
         if is_new {
-            self.close_one();
+            self.close_if_at_limit();
             self.open.borrow_mut().push(segment.id);
         }
         Ok(file)
     }
 
     /// Closes the least recently read segment, if the limit of open segments is reached.
-    fn close_one(&self) {
+    fn close_if_at_limit(&self) {
         let mut open = self.open.borrow_mut();
         open.retain(|id| self.segment(*id).is_some());
         if open.len() < self.max_open {
@@ -256,6 +261,7 @@ impl SegmentTable {
         }
     }
 
+    /// Returns the index in `segments` of the segment that holds this batch.
     fn position(&self, sequence: u64) -> Option<usize> {
         let active = self.segments.back()?;
         if sequence >= active.first_sequence {
@@ -307,7 +313,7 @@ impl SegmentTable {
             self.superseded_bytes += bytes;
             if segment.live_bytes == 0 || self.superseded_bytes >= segment.file_bytes {
                 self.superseded_bytes = 0;
-                self.died_at = self.died_at.max(Some(superseded_by));
+                self.compact_after = self.compact_after.max(Some(superseded_by));
             }
         } else {
             let batch = self.unwritten.get_mut(&sequence).expect("it was added");
@@ -323,20 +329,22 @@ impl SegmentTable {
         old.find(|s| !s.is_dead(durable)).map_or(active, |s| s.id)
     }
 
-    /// Returns whether compaction may have work: batch `died_at` has become durable, which is reported once, or a
-    /// segment is older than `oldest_published`.
+    /// Returns whether compaction may have work. The result is true in two cases:
+    ///
+    /// - Batch `compact_after` has become durable. This is reported only once.
+    /// - A segment is older than `oldest_published`, the oldest needed segment according to the newest durable batch header.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,
         oldest_published: SegmentId,
     ) -> bool {
-        let has_died = self
-            .died_at
+        let is_due = self
+            .compact_after
             .is_some_and(|superseded_by| superseded_by <= durable);
-        if has_died {
-            self.died_at = None;
+        if is_due {
+            self.compact_after = None;
         }
-        has_died
+        is_due
             || self
                 .segments
                 .front()

@@ -24,13 +24,14 @@ use crate::disk::{Disk, DiskFile, Writes};
 
 const SECTOR: usize = 512;
 
+/// A file. `durable` is its content on the device, `cached` is what reads return, and `dirty` lists its unsynced sectors.
 #[derive(Default)]
 struct Inode {
     durable: Vec<u8>,
     cached: Vec<u8>,
     dirty: BTreeSet<usize>,
     growth: Growth,
-    /// The space from here on is only reserved.
+    /// The offset from which the file's space is allocated but not written yet.
     reserved_from: Option<usize>,
     /// Bytes that the device cannot read.
     unreadable: Option<Range<usize>>,
@@ -44,7 +45,7 @@ enum Growth {
     Growing,
 }
 
-/// `Vec::resize` writes its zeros one by one in a test build.
+/// Like `Vec::resize` with zeros, which is slow in an unoptimized build because it writes them one by one.
 fn set_length(bytes: &mut Vec<u8>, length: usize) {
     bytes.truncate(length);
     bytes.append(&mut vec![0; length - bytes.len()]);
@@ -52,7 +53,7 @@ fn set_length(bytes: &mut Vec<u8>, length: usize) {
 
 impl Inode {
     /// Copies one sector from the cached content to the durable content.
-    fn keep(&mut self, sector: usize) {
+    fn persist_sector(&mut self, sector: usize) {
         let end = self.durable.len().min((sector + 1) * SECTOR);
         let range = sector * SECTOR..end;
         self.durable[range.clone()].copy_from_slice(&self.cached[range]);
@@ -64,6 +65,7 @@ impl Inode {
     }
 }
 
+/// The contents of the directory: each file by its name.
 type Names = BTreeMap<String, Arc<Mutex<Inode>>>;
 
 #[derive(Default)]
@@ -73,8 +75,9 @@ struct DiskState {
     /// The directory's contents after each change since its last sync.
     unsynced_names: Vec<Names>,
     free_bytes: u64,
-    /// The number of writes, syncs and directory changes so far. All operations after the first `fail_from` fail.
+    /// The number of writes, syncs and directory changes so far.
     operations: u64,
+    /// The number of operations that succeed before the power fails.
     fail_from: Option<u64>,
     fail_next_sync: bool,
     fail_next_dir_sync: bool,
@@ -109,6 +112,7 @@ impl DiskState {
         steps.swap_remove(rng.random_range(0..steps.len()))
     }
 
+    /// Counts an operation, and fails it if the power is off.
     fn operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         match self.fail_from {
@@ -181,7 +185,7 @@ impl SimDisk {
         self.0.lock().free_bytes = bytes;
     }
 
-    /// Sets how later durable writes are made.
+    /// Sets whether later durable writes use the page cache and a sync, or bypass the cache.
     pub fn set_writes(&self, writes: Writes) {
         self.0.lock().writes = writes;
     }
@@ -225,19 +229,21 @@ impl SimDisk {
         let mut disk = self.0.lock();
         disk.fail_from = None;
         let taken_before = disk.taken_bytes();
+        // Either all unsynced directory changes survive, or a random prefix of them.
         if rng.random() {
             disk.unsynced_names.clear();
         } else {
             disk.names = disk.names_after_crash(seed);
         }
         disk.durable_names = disk.names.clone();
+        // The possible outcomes for an unsynced sector: 0 survives, 1 becomes garbage, and 2 is lost.
         let outcomes = if rng.random() { 0..1 } else { 0..3 };
         for inode in disk.names.values() {
             let mut inode = inode.lock();
             let (synced, written) = (inode.durable.len(), inode.cached.len());
             if synced < written {
                 let kept = match outcomes.end {
-                    1 => written,
+                    1 => written, // all sectors survive
                     _ => rng.random_range(synced..=written),
                 };
                 inode.durable.resize(kept, 0);
@@ -247,7 +253,7 @@ impl SimDisk {
                     continue; // the sector is beyond the surviving length
                 }
                 match rng.random_range(outcomes.clone()) {
-                    0 => inode.keep(sector),
+                    0 => inode.persist_sector(sector),
                     1 => {
                         let end = inode.durable.len().min((sector + 1) * SECTOR);
                         rng.fill(&mut inode.durable[sector * SECTOR..end]);
@@ -391,7 +397,7 @@ impl DiskFile for SimFile {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut disk = self.disk.lock();
         let mut result = disk.operation();
-        // The write during which power fails leaves its bytes unsynced.
+        // The write during which the power fails still reaches the cache. Later writes have no effect.
         if disk.fail_from.is_some_and(|at| at + 1 < disk.operations) {
             return result;
         }
@@ -432,7 +438,7 @@ impl DiskFile for SimFile {
         let length = inode.cached.len();
         set_length(&mut inode.durable, length);
         for sector in std::mem::take(&mut inode.dirty) {
-            inode.keep(sector);
+            inode.persist_sector(sector);
         }
         Ok(())
     }
@@ -456,7 +462,7 @@ impl DiskFile for SimFile {
         let mut inode = self.inode.lock();
         for sector in start / SECTOR..(start + bytes.len()).div_ceil(SECTOR) {
             inode.dirty.remove(&sector);
-            inode.keep(sector);
+            inode.persist_sector(sector);
         }
         Ok(())
     }

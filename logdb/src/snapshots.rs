@@ -7,6 +7,8 @@
 //! load     listed ─▶ chunk by chunk, each checked ─▶ state machine
 //! open     listed ─▶ the file's raw bytes         ─▶ peer
 //! ```
+//! A *view* is a group's state at one index.
+//!
 //! Read the modules in this order: `format` (the bytes), `names`, `files` (the list of files, and all renames and deletions),
 //! `write`, `read`, `receive`, `claims` (disk space), `owner` (the directory's identity), `inspect`.
 //!
@@ -16,8 +18,8 @@
 //! - [`SnapshotStore::load`] returns only verified bytes. A corrupt file is *set aside* (renamed), counted and logged, and the
 //!   next older snapshot becomes the newest again.
 //! - A failed sync is never retried. The file is deleted instead.
-//! - Any complete file is a valid snapshot, because the committed state up to an index never changes. A start may therefore
-//!   safely find a file whose publication or deletion a crash has interrupted.
+//! - Any complete file is a valid snapshot, because the committed state up to an index never changes. A file is therefore safe to
+//!   use even if a crash has interrupted its publication or deletion.
 //!
 //! One process uses the directory at a time, because it must hold the log's lock to open it.
 
@@ -144,11 +146,13 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
+        // `alone` tracks the volume's free space for this directory only.
         let claims = SpaceClaims::alone(Arc::clone(&disk), limits.reserve_bytes);
         Self::open_in(claims, disk, incarnation, limits)
     }
 
-    /// Opens a directory that shares its volume with a durable store. `state_bytes` gives a group's size in that store.
+    /// Opens a directory that shares its volume with a state machine on disk. `account` tracks the free space for both, and
+    /// `state_bytes` returns the size of a group's state.
     #[doc(hidden)]
     pub fn open_beside_store(
         dir: &Path,
@@ -168,20 +172,21 @@ impl SnapshotDir {
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
         let names = disk.list().map_err(Error::io("listing snapshots"))?;
-        owner::check(&*disk, &names, incarnation)?;
+        owner::check(&*disk, &names, incarnation)?; // refuses the snapshots of another log
         // The sync makes the file names of an earlier process durable before this one relies on them.
         disk.sync_dir()
             .map_err(Error::io("syncing the directory of snapshots"))?;
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        names.sort_unstable(); // old corrupt files sort first, so a newly found one replaces them
+        // A group keeps only one corrupt file. Those that were set aside earlier sort first, so a newly found one replaces them.
+        names.sort_unstable();
         for name in names {
             match name {
                 Name::Temporary(..) => (files.disk.remove(&name.file_name()))
                     .map_err(Error::io("removing an unfinished snapshot"))?,
                 Name::Damaged(group, index) => files.keep_damaged(group, index),
-                Name::Complete(group, index) => find(&files, group, index)?,
+                Name::Complete(group, index) => add_found(&files, group, index)?,
             }
         }
         let files = Arc::new(files);
@@ -200,8 +205,8 @@ impl SnapshotDir {
     }
 }
 
-/// Lists a file that was found at startup, or sets it aside if it is corrupt.
-fn find(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
+/// Checks the header of a file that was found at startup. The file is listed if that is valid, and set aside if it is corrupt.
+fn add_found(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     let name = Name::Complete(group, index).file_name();
     let opened = files.disk.open(&name).map_err(ReadError::from);
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));

@@ -1,4 +1,5 @@
-//! The synchronization primitives of `handoff` and `waiting`. Tests compile those two against a substitute for this module.
+//! The synchronization primitives of the modules `handoff` and `waiting`. Concurrency tests compile those modules against a
+//! substitute for this one, which controls the scheduling of threads.
 
 pub(crate) use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -17,6 +18,8 @@ pub(crate) fn wait<'a, T>(condvar: &Condvar, mut guard: Guard<'a, T>) -> Guard<'
 }
 
 /// Releases the lock and waits for a notification, for at most `timeout`. The returned flag is true if the wait timed out.
+///
+/// Only the tests' substitute uses the mutex argument.
 pub(crate) fn wait_timeout<'a, T>(
     condvar: &Condvar,
     _: &'a Mutex<T>,

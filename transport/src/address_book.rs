@@ -1,7 +1,7 @@
-//! The address book: the addresses of enrolled nodes, by node id.
+//! The address book, which keeps the addresses of other nodes by node id.
 //!
-//! An *enrolled* node is one that the cluster's directory has registered. Every kind of connection to such a node is dialled
-//! through this book, which knows up to three addresses:
+//! A cluster may have a *directory*: a replicated registry of its nodes and their addresses. A node in that registry is *enrolled*.
+//! Every kind of connection to such a node is dialled through this book. A dial has up to three addresses:
 //!
 //! ```text
 //! 1 seen      the address that the node last announced, or at which it last responded
@@ -58,14 +58,14 @@ impl AddressBook {
         }
     }
 
-    /// Records the address that an admitted node has announced, and wakes the dials that are in progress.
+    /// Records the address that a node has announced in an accepted handshake, and wakes the dials that are in progress.
     pub fn on_announced(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_replace(Some(address.clone()));
         }
     }
 
-    /// Records the address at which an admitted node has responded.
+    /// Records the address at which a node has completed a handshake. Dials in progress are not woken.
     pub fn on_connected(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
@@ -75,12 +75,12 @@ impl AddressBook {
         }
     }
 
-    /// Returns the address of a node that is tried first.
+    /// Returns the address that a dial tries first: the last seen one, or else the recorded one.
     pub fn best(&self, node: NodeId) -> Option<PeerAddress> {
         self.0.lock().get(&node).map(Entry::best)
     }
 
-    /// Returns the first address of each node.
+    /// Returns the [`Self::best`] address of each node.
     pub fn all(&self) -> BTreeMap<NodeId, PeerAddress> {
         let entries = self.0.lock();
         entries
@@ -103,6 +103,7 @@ impl AddressBook {
         let Some((mut seen, best, recorded)) = known else {
             return connect(fallback.clone()).await;
         };
+        // An address that equals an earlier one becomes `None`, and its attempt fails at once.
         let fallback =
             Some(fallback.clone()).filter(|fallback| *fallback != best && *fallback != recorded);
         let recorded = Some(recorded).filter(|recorded| *recorded != best);

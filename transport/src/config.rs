@@ -46,7 +46,7 @@ pub struct Config {
     /// The maximum bytes of appends and forwarded proposals that are queued for one peer; default 64 MiB. More are dropped.
     pub queue_bytes: usize,
     /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are
-    /// dropped, except for one message per group that wakes a quiesced replica.
+    /// dropped, except for one message per group that wakes an idle replica, because Raft does not resend that one.
     pub control_queue_bytes: usize,
     /// The target size of a frame in bytes; default 1 MiB. A larger message gets a frame of its own, up to the limits in
     /// [`crate::frame`].
@@ -68,13 +68,16 @@ pub struct Config {
     pub pending_handshakes: usize,
     /// How long a node waits for a peer with a lower id to dial, before it sends that peer an introduction; default 200 ms.
     ///
+    /// In each pair of nodes, the lower id dials. An introduction gives it the address of the higher id.
+    ///
     /// The default covers the peer's first retries (after 20, 40 and 80 ms), so a short interruption needs no introduction. It
     /// is also too short to delay a joining node noticeably. An unnecessary introduction is harmless.
     pub introduce_after: Duration,
     /// The maximum number of peers that are known only from an introduction; default 1,024. More are refused, until one of
     /// them is passed to `set_peer` or turns out to be unreachable.
     pub introduced_peers: usize,
-    /// The maximum number of connected peers that no group names as a member; default 256. More are refused.
+    /// The maximum number of connected peers without a known address, such as nodes that are in none of this node's groups;
+    /// default 256. More are refused.
     pub unnamed_peers: usize,
     /// The limits of snapshot transfers.
     pub snapshots: SnapshotLimits,
@@ -147,6 +150,7 @@ impl Config {
         Err(Error::Config(problem))
     }
 
+    /// Returns the host names of all of this node's configured addresses.
     fn hosts(&self) -> impl Iterator<Item = &String> {
         let advertised = self.advertise.iter().chain(&self.client_address);
         advertised.map(|own| &own.host).chain([&self.host])
@@ -171,17 +175,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_tells_where_it_listens_unless_it_is_told_better() {
+    fn advertise_overrides_the_listening_address() {
         let address = |host: &str, port| PeerAddress {
             host: host.to_owned(),
             port,
         };
-        let elsewhere = || Some(address("gate.example", 9));
+        let gateway = || Some(address("gate.example", 9));
         for (host, advertise, local, want) in [
             ("localhost", None, "127.0.0.1:7", address("localhost", 7)),
             ("0.0.0.0", None, "0.0.0.0:7", address("", 7)),
             ("::", None, "[::]:7", address("", 7)),
-            ("::", elsewhere(), "[::]:7", address("gate.example", 9)),
+            ("::", gateway(), "[::]:7", address("gate.example", 9)),
         ] {
             let node = NodeId::new(1).expect("above zero");
             let config = Config {
@@ -195,15 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_could_not_be_told_are_refused() {
+    fn an_advertised_address_needs_a_port_and_a_short_host() {
         let node = NodeId::new(1).expect("above zero");
-        for (host_bytes, port, works) in [(255, 1, true), (256, 1, false), (0, 0, false)] {
+        for (host_bytes, port, is_valid) in [(255, 1, true), (256, 1, false), (0, 0, false)] {
             let host = "h".repeat(host_bytes);
             let config = Config {
                 advertise: Some(PeerAddress { host, port }),
                 ..Config::new(1, node, 1)
             };
-            assert_eq!(config.validate().is_ok(), works, "{host_bytes} {port}");
+            assert_eq!(config.validate().is_ok(), is_valid, "{host_bytes} {port}");
         }
     }
 }

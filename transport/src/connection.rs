@@ -28,9 +28,10 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// The time limit for writing one frame, as a multiple of the silence timeout. The limit for reading one is twice as long.
 const FRAME_TIMEOUTS: u32 = 4;
 
-/// Exchanges messages until the connection of this `generation` ends, and then reports the end to the link.
+/// Exchanges messages until the connection ends, and then reports the end to `link`.
 ///
-/// `peer` holds the peer's data from the handshake.
+/// A link is the state for one peer, and outlives its connections. `generation` numbers them. `peer` holds the peer's data from the
+/// handshake.
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     let Stream {
         reader,
@@ -39,12 +40,14 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         ..
     } = stream;
     let common = &link.common;
+    // A peer with a recent protocol version expects frequent pings, so that it soon notices a silent node.
     let ping_period = if peer.minor >= FREQUENT_PINGS_SINCE_MINOR {
         common.config.ping_period.min(PULSE_PERIOD)
     } else {
         common.config.ping_period
     };
-    let others = async {
+    // These events are rare compared with reads. `when_woken` keeps each read from polling them.
+    let other_tasks = async {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
@@ -54,11 +57,12 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     };
     let result = tokio::select! {
         result = read_frames(reader, link, peer.incarnation) => result,
-        result = when_woken(others) => result,
+        result = when_woken(other_tasks) => result,
     };
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
 
+/// Writes the link's queued messages as frames, and a ping after each idle `ping_period`.
 async fn write_frames(
     writer: Writer,
     link: &Link,
@@ -85,19 +89,22 @@ async fn write_frames(
             );
             flushed.await.map_err(|_| Error::Silent)??;
             match link.take_items(generation, &mut frame_writer.items)? {
-                None => {}
+                None => {} // messages were taken
+                // The queue is empty. `filled` is notified when it gets a message.
                 Some(filled) if Instant::now() < ping_at => break filled,
-                Some(_) => link.on_idle(), // a ping follows
+                Some(_) => link.on_idle(), // a ping is due, which `put` encodes for an empty list
             }
             frame_writer.put(|item| link.on_oversized(item));
             ping_at = Instant::now() + ping_period;
         };
         drop(frame_writer);
+        // The task sleeps until a message is queued, a deferred message is due, or a ping is due.
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
-        timeout_at(deadline, filled.notified()).await.ok(); // after either event, the queue decides what is due
+        timeout_at(deadline, filled.notified()).await.ok();
     }
 }
 
+/// Reads frames and delivers their messages. `incarnation` is the id of the peer's data directory.
 async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Result<(), Error> {
     let Common {
         config,
@@ -168,7 +175,7 @@ pub(crate) async fn fill(
             charges.push(budget.take(READ_AHEAD_BYTES).ok_or(Error::Overloaded)?);
         }
         let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
-        // Extra space for later frames is not reserved at the end of a long frame, because growing would copy that frame.
+        // A short read also gets space for the frames after it. A long frame gets none, because growing would copy that frame.
         let following = READ_BYTES.saturating_sub(buffer.len());
         if buffer.capacity() - buffer.len() < missing.max(following / 4) {
             buffer.reserve(missing.max(following));
@@ -192,7 +199,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// A reader whose bytes are all available. The number counts the reads.
+    /// A reader whose bytes have all arrived. The fields are the remaining bytes and the number of reads so far.
     struct Arrived(Vec<u8>, usize);
 
     impl AsyncRead for Arrived {
@@ -224,10 +231,10 @@ mod tests {
             let mut reader = Arrived(vec![0; bytes], 0);
             fill(&mut reader, &mut BytesMut::new(), bytes, TIMEOUT, &budget).await
         };
-        let others = budget.take(4 << 20);
+        let other_frames = budget.take(4 << 20);
         assert!(matches!(receive(4 << 20).await, Err(Error::Overloaded)));
         receive(READ_AHEAD_BYTES).await.expect("a small frame");
-        drop(others);
+        drop(other_frames);
         for _ in 0..4 {
             receive(4 << 20)
                 .await

@@ -50,13 +50,13 @@ pub struct HostCheck {
     pub common_names: Vec<String>,
     /// The certificate must be valid for one of these hosts. An empty list allows all.
     pub hosts: Vec<String>,
-    /// This node's files for the connections that it dials, if it has separate ones.
+    /// The certificate files that this node presents when it dials, if they differ from those for accepted connections.
     #[doc(hidden)]
     pub dialling: Option<Box<CertificateFiles>>,
 }
 
 impl HostCheck {
-    /// Whether only some names are allowed.
+    /// Whether `common_names` or `hosts` restricts the allowed names.
     #[doc(hidden)]
     pub fn filters(&self) -> bool {
         !(self.common_names.is_empty() && self.hosts.is_empty())
@@ -69,16 +69,17 @@ impl HostCheck {
     }
 
     /// Returns a certificate's names if they are allowed. One connection carries both directions, so both ends run this check.
-    fn check_names(&self, own: &CertificateDer<'_>) -> Result<Names, Error> {
-        let names = Names::of(own).ok_or(Error::Refused("its certificate cannot be read"))?;
+    /// `leaf` is the peer's own certificate, the first of its chain.
+    fn check_names(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
+        let names = Names::of(leaf).ok_or(Error::Refused("its certificate cannot be read"))?;
         if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
             return Err(Error::Host {
                 expected: self.common_names.join(" or "),
                 found: format!("{:?}", names.common),
             });
         }
-        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_for(own, host)) {
-            return Err(mismatch(own, &self.hosts.join(" or ")));
+        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| covers(leaf, host)) {
+            return Err(mismatch(leaf, &self.hosts.join(" or ")));
         }
         Ok(names)
     }
@@ -92,8 +93,8 @@ impl PeerCheck {
         host: &str,
     ) -> Result<(), Error> {
         match (self, chain.first()) {
-            (Self::Host(_), Some(own)) if !is_for(own, host) => Err(mismatch(own, host)),
-            (Self::Host(check), Some(own)) => check.check_names(own).map(drop),
+            (Self::Host(_), Some(leaf)) if !covers(leaf, host) => Err(mismatch(leaf, host)),
+            (Self::Host(check), Some(leaf)) => check.check_names(leaf).map(drop),
             _ => Ok(()),
         }
     }
@@ -104,26 +105,28 @@ impl PeerCheck {
         chain: &[CertificateDer<'_>],
         from: IpAddr,
     ) -> Result<(), Error> {
-        let (Self::Host(check), Some(own)) = (self, chain.first()) else {
+        let (Self::Host(check), Some(leaf)) = (self, chain.first()) else {
             return Ok(());
         };
-        let names = check.check_names(own)?;
+        let names = check.check_names(leaf)?;
         let from = from.to_canonical();
         if check.skips_address || names.match_address(from).await {
             Ok(())
         } else {
-            Err(mismatch(own, &from.to_string()))
+            Err(mismatch(leaf, &from.to_string()))
         }
     }
 }
 
-fn is_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+/// Whether the certificate is valid for this host name or IP address.
+fn covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let both = ParsedCertificate::try_from(certificate)
         .ok()
         .zip(ServerName::try_from(host).ok());
     both.is_some_and(|(parsed, name)| verify_server_name(&parsed, &name).is_ok())
 }
 
+/// Returns the error for a certificate that is not valid for `expected`. It lists the certificate's alternative names.
 fn mismatch(certificate: &[u8], expected: &str) -> Error {
     let names = Names::of(certificate).unwrap_or_default();
     let addresses = names.addresses.iter().map(ToString::to_string);
@@ -134,6 +137,7 @@ fn mismatch(certificate: &[u8], expected: &str) -> Error {
     }
 }
 
+/// A certificate's common name, and its subject alternative names.
 #[derive(Default)]
 struct Names {
     common: String,
@@ -239,11 +243,11 @@ mod tests {
             rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "one.test".to_owned()])
                 .expect("it is made");
         let chain = [made.cert.der().clone()];
-        let own = Names::of(&chain[0]).expect("it is read").common;
+        let cn = Names::of(&chain[0]).expect("it is read").common;
         let list = |name: Option<&str>| name.map(str::to_owned).into_iter().collect();
         for (common_name, host, is_allowed) in [
             (None, None, true),
-            (Some(&*own), Some("one.test"), true),
+            (Some(&*cn), Some("one.test"), true),
             (Some("other"), None, false),
             (None, Some("two.test"), false),
         ] {

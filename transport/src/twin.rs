@@ -1,15 +1,18 @@
 //! Detects a *twin*: another process that runs under this node's id.
 //!
-//! A peer accepts only the first process that connects with an id. That rule alone does not protect a live member: 1. a second
-//! process starts with the member's id and an empty disk; 2. the leader restarts, and the second process connects first; 3. the
-//! second process replaces the member.
+//! A peer accepts only the first process that connects with an id. That rule alone does not protect a live member:
 //!
-//! A process therefore dials a member's recorded address before it asks to replace that member. If the process has ever detected
-//! a twin, this dial must reach the process itself, because a silent address may belong to a member that is restarting. An
-//! explicit Join request lifts that requirement.
+//! 1. A second process starts with the member's id and an empty disk.
+//! 2. The leader restarts, and the second process connects first.
+//! 3. The second process replaces the member.
 //!
-//! A process that reaches the real member at that address *yields*: it closes and refuses all connections for a while. It would
-//! otherwise lock the member out after the member's next restart.
+//! A process therefore dials a member's recorded address before it asks to replace that member. The dial has three outcomes:
+//!
+//! - It reaches the process itself. The replacement may proceed.
+//! - It reaches a twin, which is the real member. The process then *yields*: it closes and refuses all connections for a while. It
+//!   would otherwise lock the member out after the member's next restart.
+//! - It reaches neither. The member may only be restarting, so the replacement proceeds only if the process has never detected a
+//!   twin, or after an explicit Join request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +30,7 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// How long a detection or a dial's result stays recent, as a multiple of the maximum backoff.
+/// How long a detection or a dial's result stays valid (its lifetime), as a multiple of the maximum backoff.
 const LIFETIME_BACKOFFS: u32 = 2;
 /// How long a process yields, as a multiple of that lifetime. The process dials again within this time.
 const YIELD_LIFETIMES: u32 = 3;
@@ -41,26 +44,32 @@ pub(crate) struct Twin {
     times_reached: AtomicU64,
     /// This node's id, and the time until which this process yields to the real member.
     yields: watch::Sender<Option<(NodeId, Instant)>>,
+    /// The latest dial of each address.
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
+    /// Limits the rate of the warning about a twin.
     warnings: Throttle,
 }
 
 enum Dial {
     Running,
-    /// Holds the result and the time of its first use. The result expires relative to that time, because a long election
-    /// timeout makes the caller's requests rare.
+    /// Holds the result and the time of its first use. The lifetime starts at that use, because with a long election timeout the
+    /// result could otherwise expire between two of the caller's requests.
     Ended(Listener, Option<Instant>),
 }
 
 /// The process that a dial has reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Listener {
+    /// This process itself.
     Own,
+    /// Another process with this node's id.
     Twin,
+    /// No process, or one with another id.
     None,
 }
 
 impl Twin {
+    /// Records that a twin exists, and logs a warning.
     pub(crate) fn on_duplicate_detected(&self) {
         *self.detected_at.lock() = Some(Instant::now());
         if self.warnings.pass().is_some() {
@@ -98,6 +107,7 @@ fn lifetime(common: &Common) -> Duration {
     LIFETIME_BACKOFFS * common.config.backoff_max
 }
 
+/// Whether an event at the time `evidence` is still within its lifetime. `None` means that it never happened.
 pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
     evidence.is_some_and(|at| at.elapsed() < lifetime(common))
 }
@@ -137,10 +147,12 @@ pub(crate) fn is_duplicate_ruled_out(
     false
 }
 
+/// Dials `address`, and records which process listens there. This process yields if that is its twin.
 async fn dial(common: Arc<Common>, address: PeerAddress) {
     let twin = &common.admission.twin;
     let times_reached = twin.times_reached.load(Ordering::Relaxed);
     let dial = handshake::connect_to_any(&common, &address);
+    // The handshake fails with `Duplicate` for any process with this node's id, but counts only a twin in `times_reached`.
     let listener = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
         _ if twin.times_reached.load(Ordering::Relaxed) > times_reached => Listener::Twin,
         Ok(Err(Error::Duplicate(_))) => Listener::Own,

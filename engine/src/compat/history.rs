@@ -1,10 +1,11 @@
-//! The released form of a replica's history: a [note](super::notes) in a [`Membership`].
+//! Encodes a summary of a replica's log, and carries it in a [`Membership`] as a [note](super::notes) that earlier releases skip.
 //!
-//! A [`HistorySummary`] has the replica's commit index and its lineage: a random number (a **mark**) for each recent term.
-//! [`crate::raft::extensions::lineage`] explains how replicas compare them.
+//! Two logs can have different entries at the same index and term, for example if a group was created twice. Each leader therefore
+//! draws a random number for its term, called a **mark**. A [`HistorySummary`] has a replica's commit index and the marks of its
+//! recent terms (its **lineage**). [`crate::raft::extensions::lineage`] explains how replicas compare them.
 //!
-//! Both the `Removed` message and the description in the log were released with a membership and no spare field. A history
-//! therefore travels inside that membership, and is taken out on arrival. A membership in use has none.
+//! The summary must be sent in the `Removed` message, and stored in the group's metadata in the log. Both formats are released, and
+//! have a membership but no spare field. The summary is therefore attached to that membership, and is detached after decoding.
 //!
 //! The note's text is hexadecimal numbers, separated by spaces: six for the summary's single values, then four for each mark.
 
@@ -53,7 +54,7 @@ impl AttachedSummary {
 }
 
 impl Membership {
-    /// Attaches a summary. It is kept in `formats`, because the released `Membership` cannot gain a private field.
+    /// Attaches a summary. It is kept in the `formats` field, because a new private field would break the API of `Membership`.
     pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
         self.formats.history_summary = AttachedSummary(Some(Box::new(summary)));
         self
@@ -71,7 +72,7 @@ impl Membership {
             .map(|summary| *summary)
     }
 
-    /// Replaces a stored membership by a newer one, and keeps the replica's lineage.
+    /// Replaces a stored membership by a newer one, and keeps the attached summary.
     pub(crate) fn replace_keeping_history(&mut self, mut newer: Self) {
         newer.formats.history_summary = std::mem::take(&mut self.formats.history_summary);
         *self = newer;
@@ -90,7 +91,7 @@ impl HistorySummary {
             self.nonce,
             self.acknowledged.0,
         ];
-        // The newest marks come first, because release 0.4.0 ignores the others.
+        // The newest marks come first, because release 0.4.0 reads only the first `RETAINED_MARKS`.
         let marks = &self.lineage.marks;
         let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
         let marks = newest.iter().chain(older).flat_map(|mark| {

@@ -1,9 +1,11 @@
-//! Optional facts in an encoded membership, which earlier releases skip.
+//! Adds optional data to an encoded membership, in a form that earlier releases skip.
 //!
-//! Every release rejects trailing bytes, but lets a member record replace an earlier one with the same id. A **note** is an extra
-//! record at the front, with the id of the first member. That member's real record therefore replaces it. The note's host name
-//! holds a prefix for its kind, followed by its content. Notes therefore need no new format version, and permit a rollback. An
-//! earlier release drops them when it writes the membership again.
+//! An encoded membership has one record for each member. Every release rejects trailing bytes, but lets a record replace an earlier
+//! one with the same id. A **note** is an extra record at the front, with the id of the first member. A decoder that knows no notes
+//! replaces it with that member's real record.
+//!
+//! The note's host name field holds a prefix for its kind, followed by its content. Notes need no new format version, so they
+//! permit a rollback. An earlier release drops them when it writes the membership again.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -20,12 +22,12 @@ pub(crate) enum Note {
     Founders,
     /// The role and address with which the local replica rejoins.
     Rejoin,
-    /// A replica's history. See [`super::history`].
+    /// A summary of a replica's log. See [`super::history`].
     History,
 }
 
 impl Note {
-    /// Returns the encoded membership with this note. A membership without members can have none.
+    /// Returns the encoded membership with this note added. The result is `None` if the membership has no members, or is malformed.
     pub(crate) fn add(self, encoded: &[u8], mut content: Member) -> Option<Bytes> {
         let (head, mut records) = encoded.split_at_checked(HEAD_BYTES)?;
         let count = records.try_get_u16_le().ok().filter(|count| *count > 0)?;

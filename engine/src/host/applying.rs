@@ -1,7 +1,8 @@
-//! Runs a shard's apply stage, either on the stage's own thread or inline in the shard's loop iteration ("turn").
+//! Runs a shard's apply stage, which passes committed entries to the state machine. A shard is an event loop that runs many groups,
+//! and a turn is one iteration of that loop. The stage handles its tasks in batches, called rounds.
 //!
-//! The stage has its own thread, so that a slow state machine delays no heartbeat. A short round of tasks runs inline, as far
-//! as the state machine [can apply it without blocking](StateMachine::try_apply). This happens only while the stage's thread
+//! The stage has its own thread, so that a slow state machine delays no heartbeat. A short round runs inline in the shard's turn,
+//! as far as the state machine [can apply it without blocking](StateMachine::try_apply). This happens only while the stage's thread
 //! has no pending work, so tasks keep their order.
 
 use std::sync::Arc;
@@ -88,7 +89,8 @@ impl<M: StateMachine> Inner<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
-                // No snapshot thread is ready for this group's view. The request is queued, and the shard repeats it when one is.
+                // The state is captured only when a snapshot thread is ready to write it. If none is, the task is dropped, and
+                // `Work::Begin` makes the next free thread ask the shard for it again.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.claim_view_request(*group) => {
                     if !self.push_snapshot_work(Work::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot while stopping");
@@ -123,7 +125,7 @@ impl<M: StateMachine> Inner<M> {
         Vec::new()
     }
 
-    /// Runs a round within the shard's turn. The entries that the state machine declines go to the stage's thread.
+    /// Runs a round within the shard's turn. The entries on which the state machine would block go to the stage's thread.
     pub(super) fn apply_inline(&self, shard_id: usize, tasks: Tasks<M>) {
         if tasks.is_empty() {
             return;
@@ -166,6 +168,7 @@ impl<M: StateMachine> Inner<M> {
         let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
+                // A traced proposal records the end of its wait for the apply stage, and the end of the state machine's call.
                 for (client, _) in round
                     .completions
                     .iter()
@@ -204,6 +207,7 @@ impl<M: StateMachine> Inner<M> {
     /// know yet that an entry of its term is applied, and refuses the change.
     fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
+        // `marks` holds the new applied index of each group.
         let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
         let detached = round.detached.into_iter();

@@ -17,15 +17,15 @@ use crate::types::{GroupId, Index, NodeId};
 
 /// How long an incoming snapshot waits for its shard to admit it. After a refusal, the leader offers the snapshot again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A frame with more messages than this is left to the shards' own threads, which handle it in parallel.
+/// The maximum messages of a frame that the receiving thread handles itself. The shards' threads handle a larger frame in parallel.
 const MAX_INLINE_MESSAGES: usize = 32;
 
-/// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference is weak, because the host
-/// owns both, and a strong reference would form a cycle.
+/// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference to the host is weak, because the
+/// host owns the log and the transport, and a strong reference would form a cycle.
 pub(super) struct Observer<M: StateMachine>(pub Weak<Inner<M>>);
 
 impl<M: StateMachine> Observer<M> {
-    /// Pushes an input to a group's shard. `what` names the input in the log if the host is stopping.
+    /// Pushes an input to a group's shard. `what` describes the input in a debug message if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>, what: &str) {
         if let Some(inner) = self.0.upgrade()
             && inner.push(group, input).is_err()
@@ -45,6 +45,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
         }
     }
 
+    /// Like `on_durable`, but also runs the shard on the calling thread if the shard is idle.
     fn run_durable(&self, shard: u32, ticket: u64) {
         let shard_id = shard as usize;
         if let Some(inner) = self
@@ -56,6 +57,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
         }
     }
 
+    /// Stops the node from serving, because its log has failed.
     fn on_fenced(&self, error: &LogError) {
         if let Some(inner) = self.0.upgrade() {
             inner.fence(error);
@@ -100,7 +102,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Puts messages into a shard's mailbox. If it is full, they are dropped, except those that wake a quiesced replica.
+    /// Puts messages into a shard's mailbox. If it is full, they are dropped. Only a message that wakes an idle replica is kept,
+    /// because Raft does not resend it.
     fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,
@@ -127,6 +130,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         }
     }
 
+    /// Like `on_messages`, but a small frame also runs its idle shards on the calling thread.
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         let is_small = envelopes.len() <= MAX_INLINE_MESSAGES;
         let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
@@ -148,6 +152,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
             let connections = &inner.parts.connections;
             connections.on_connection(node, address, kind, state);
             if (kind, state) == (ConnectionKind::Messages, ConnectionState::Established) {
+                // Each shard learns of the connection at its next tick.
                 for tick_tasks in &inner.tick_tasks {
                     tick_tasks.lock().push(super::TickTask::PeerUp(node));
                 }
@@ -160,8 +165,11 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         self.push(snapshot.group, input, "a snapshot sent");
     }
 
-    /// Admits a snapshot only from a member or from the replica's leader. Otherwise: 1. a non-member stores a file under the
-    /// index and term of a real entry; 2. the Raft core drops its message; 3. a later start restores the state from that file.
+    /// Admits a snapshot only from a member or from the replica's leader. Otherwise:
+    ///
+    /// 1. A non-member stores a file under the index and term of a real entry.
+    /// 2. The replica ignores the sender's message, but the file stays.
+    /// 3. A restart restores the state from that file.
     fn admits_snapshot(&self, group: GroupId, from: NodeId) -> bool {
         let (sender, response) = mpsc::channel();
         let reply = Box::new(move |status| drop(sender.send(status)));

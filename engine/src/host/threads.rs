@@ -40,9 +40,11 @@ impl fmt::Display for Thread {
     }
 }
 
-/// Fences the node if its thread panics. Otherwise: 1. an assertion fails in one group; 2. the shard's thread is gone, but
-/// requests for its other groups still enter its mailbox; 3. their callers wait for ever, while the node's other shards
-/// continue to lead.
+/// Fences the node if its thread panics. Otherwise:
+///
+/// 1. An assertion fails in one group, which ends the shard's thread.
+/// 2. Requests for the shard's other groups still enter its mailbox.
+/// 3. Their callers wait for ever, while the node's other shards continue to lead.
 struct Guard<M: StateMachine> {
     inner: Arc<Inner<M>>,
     thread: Thread,
@@ -80,8 +82,8 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// The maximum fetches in a reader's batch. Batching helps after a start: thousands of groups then fetch a few entries each, and
-/// every single response would wake a shard.
+/// The maximum number of log reads (fetches) in a reader's batch. Batching helps after a start: thousands of groups then fetch a
+/// few entries each, and every single response would wake a shard.
 const MAX_FETCHES: usize = 32;
 
 impl<M: StateMachine> Inner<M> {
@@ -91,10 +93,10 @@ impl<M: StateMachine> Inner<M> {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
             Thread::Shard(shard_id) => {
-                self.turns[shard_id].end();
+                self.turns[shard_id].end(); // drops the shard's replicas
                 self.shards[shard_id].abandon();
                 self.appliers[shard_id].mailbox.close();
-                // The shard's replicas cannot send wake-up calls, so closed connections must wake the quiesced peers.
+                // Idle peers expect no heartbeats, and the dropped replicas cannot notify them. The closed connections do that.
                 self.parts.transport.shut_down();
             }
             Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),

@@ -54,15 +54,15 @@ pub enum ShardInput<P, R> {
     Durable(u64),
     /// The apply stage has applied each group's entries up to the given index.
     Applied(Vec<(GroupId, Index)>),
-    /// The transport has dropped these appends of the previous turn.
+    /// The transport has dropped these `AppendEntries` messages of the previous turn.
     Unsent(Vec<Unsent>),
     /// A [`Fetch`] has completed.
     Fetched(Fetched),
-    /// The apply stage has halted these groups, because their state has failed.
+    /// The apply stage has stopped applying the entries of these groups, because the state machine has failed for them.
     Halted(Vec<Halted>),
     /// The log cannot read this entry.
     Unreadable(GroupId, Index),
-    /// A reader has found damage in a group's state.
+    /// A read from the state machine has found that a group's state is corrupt.
     Damaged(GroupId, GroupError),
     /// The connection to this peer has ended.
     PeerDown(NodeId),
@@ -70,7 +70,7 @@ pub enum ShardInput<P, R> {
     Reclaimed(GroupId, Index),
     /// Creates a group with these initial members.
     Bootstrap(GroupId, Membership, BootstrapReply),
-    /// Creates a group from this snapshot, whose file is already on this node.
+    /// Creates a group with existing data, from a snapshot whose file is already on this node.
     Import(GroupId, Snapshot, BootstrapReply),
     /// Proposes a membership change.
     ChangeMembership(GroupId, ConfChange, MembershipReply),
@@ -80,12 +80,12 @@ pub enum ShardInput<P, R> {
     Leave(GroupId, LeaveReply),
     /// Cancels the pending requests to join or leave the group.
     GiveUp(GroupId),
-    /// Recovers a group that has lost its quorum, with only these members. [`Seen`] is a fingerprint from the replica's status.
-    /// The request is refused if the replica has changed since that status.
+    /// Forces a group that has lost its quorum to continue with only these members. [`Seen`] identifies the replica's state when
+    /// the operator inspected it. The request is refused if that state has changed since.
     Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
-    /// Stops requesting leaderships until [`ShardInput::LeadAgain`], because this node is transferring its leaderships away.
+    /// Stops requesting leaderships until [`ShardInput::LeadAgain`], because this node is handing its leaderships to other nodes.
     GiveWay,
     /// Resumes requesting the leadership of the groups whose preferred leader is this node.
     LeadAgain,
@@ -189,14 +189,14 @@ pub enum ApplyTask<P> {
     Pass(GroupId, Index),
     /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Makes the state durable without a snapshot file. The first index is the last entry in that state. Snapshots before the
-    /// second index are then deleted.
+    /// Flushes the state machine to disk instead of writing a snapshot file. The first index is that of the last applied entry. The
+    /// snapshots before the second index are deleted afterwards.
     Keep(GroupId, Index, Index),
-    /// Restores the state from a snapshot. Its file is on this node, and the log has durably restarted after it.
+    /// Restores the state from a snapshot. Its file is on this node, and the log has been durably reset to continue after it.
     Restore(GroupId, Snapshot),
     /// Stops applying the group's entries, because a read or a failed snapshot has found damage in its state.
     Stop(GroupId, GroupError),
-    /// Resumes a halted group with its next entries, because its state is already being replaced.
+    /// Lets a halted group apply entries again, because the replacement of its damaged state has begun.
     Resume(GroupId),
     /// Deletes the state and the snapshots of a group that has been removed from the log.
     Remove(GroupId),
@@ -266,7 +266,7 @@ pub struct TurnEffects<P, R> {
     pub learned: Vec<(NodeId, PeerAddress)>,
     /// Whether the caller must run the next turn at once, because work remains that needs no input.
     pub wants_turn: bool,
-    /// The number of replica look-ups in this turn.
+    /// The number of times that this turn has looked up a replica, for a metric.
     pub visits: u64,
 }
 

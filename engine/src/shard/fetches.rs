@@ -11,7 +11,7 @@
 //! 3. No heartbeat is sent meanwhile, so the followers of all groups start elections.
 //!
 //! Fetches wait in one FIFO queue, so no group starves. [`crate::config::Config::fetch_bytes`] limits the bytes in flight.
-//! The core gets one chance to use a result: the next time that the shard collects its output. The result is then dropped.
+//! A result is kept only until the shard next collects the core's output. The core must use it by then, or fetch it again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -103,7 +103,7 @@ impl Fetches {
     }
 
     /// Returns the entries from `first` to `last` if they have been fetched. Otherwise requests them, and returns an empty list.
-    /// `rewrites` counts the log's truncations and snapshot installations. A result from before it changed is fetched again.
+    /// `rewrites` counts the log's truncations and snapshot installations. A result with an older count is fetched again.
     pub(super) fn blocks(
         &mut self,
         group: GroupId,
@@ -135,7 +135,7 @@ impl Fetches {
         Ok(Vec::new())
     }
 
-    /// Stores a result until its group's effects are next collected.
+    /// Stores a result until the shard next collects its group's output.
     pub(super) fn on_fetched(&mut self, fetched: Fetched) {
         let Fetch {
             group,
@@ -152,7 +152,7 @@ impl Fetches {
         }
     }
 
-    /// Drops the group's results, after its effects have been collected.
+    /// Drops the group's results, after the shard has collected its output.
     pub(super) fn drop_results(&mut self, group: GroupId) {
         self.retain(group, |state| matches!(state, State::Pending(_)));
     }

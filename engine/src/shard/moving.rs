@@ -1,4 +1,5 @@
-//! Moves a group from an overloaded shard to another shard of the same node.
+//! Moves a group from an overloaded shard to another shard of the same node. A shard is an event loop that runs many groups, and a
+//! turn is one iteration of that loop. Each shard has an apply stage, which is the worker that applies its committed entries.
 //!
 //! ```text
 //! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
@@ -10,8 +11,7 @@
 //! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
 //! inputs that still arrive for the group.
 //!
-//! The **apply stage** is the worker that applies a shard's committed entries. A group's **apply state** ([`Place`]) is its last
-//! applied entry and its waiting proposals. A **quiesced** ("resting") replica is idle, and receives no ticks.
+//! A group's **apply state** ([`Place`]) is its last applied entry and its waiting proposals.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +64,8 @@ impl<P, R> Moved<P, R> {
     }
 }
 
-/// The recent load of a replica, in units of work. Each collection of its effects is one unit, and so is each applied entry.
+/// The recent load of a replica. Each applied entry counts as one unit, and so does each time that the shard collects the replica's
+/// output.
 #[derive(Debug, Default)]
 pub(super) struct RecentLoad {
     /// The number of the current window.
@@ -104,8 +105,8 @@ fn window(tick: u64) -> u32 {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether the replica is a healthy member without work that ties it to this shard. A quiesced replica does not move, because
-    /// it could miss the notification that its leader is down.
+    /// Whether the replica is a healthy member without work that ties it to this shard. An idle replica whose timers are suspended
+    /// (`is_resting`) does not move, because it could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
         self.has_applied_current_membership()
             && self.snapshots.running_tasks() == 0
@@ -132,7 +133,8 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn);
     }
 
-    /// Converts the replica's tick values from the source shard's count to the destination's.
+    /// Converts the replica's tick values from the source shard's count to the destination's. Resets the state that was valid only
+    /// on the source shard.
     fn rebase_ticks(&mut self, source_tick: u64, destination_tick: u64) {
         let rebase =
             |tick: &mut u64| *tick = (*tick + destination_tick).saturating_sub(source_tick);
@@ -158,9 +160,9 @@ impl<P, R> Replica<P, R> {
         rebase(self.snapshots.paused_until_mut());
         rebase(&mut self.pacing_resumes_at);
         self.clock = Clock::after_move();
-        self.is_dirty = false; // the flag referred to the list of the source shard
+        self.is_dirty = false; // the flag meant that the source shard had yet to collect the replica's output
         self.load = RecentLoad::default();
-        self.leadership_request_tick = 0;
+        self.leadership_request_tick = 0; // no request is scheduled
     }
 }
 
@@ -169,14 +171,14 @@ impl<P, R> Shard<P, R> {
     pub(super) fn on_move(&mut self, group: GroupId, to: u32) {
         let Self { groups, turn, .. } = self;
         let is_possible = self.moving.is_none()
-            && turn.fenced.is_none()
+            && turn.fenced.is_none() // the shard has not failed
             && to != self.id
             && to < turn.config.shards
             && !turn.scheduled_removals.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
             replica.transitions().detached_proposals = Some(Vec::new());
-            replica.mark_dirty(turn); // the move waits for its writes
+            replica.mark_dirty(turn); // its pending writes must start in this turn, because the move waits for them
             turn.out.apply.push(ApplyTask::Detach(group));
             self.moving = Some(Moving {
                 group,
@@ -198,11 +200,11 @@ impl<P, R> Shard<P, R> {
             .collect();
         let total_load: u64 = group_loads.iter().map(|&(_, load)| load).sum();
         let target_load = u64::from(target_permille) * total_load / 1000;
-        let is_candidate = |(group, load): &(GroupId, u64)| {
+        let is_eligible = |(group, load): &(GroupId, u64)| {
             *load < target_load * 7 / 4 && self.groups.get(group).is_some_and(Replica::may_move)
         };
-        let candidates = group_loads.into_iter().filter(is_candidate);
-        if let Some((group, _)) = candidates.min_by_key(|&(_, load)| load.abs_diff(target_load)) {
+        let eligible = group_loads.into_iter().filter(is_eligible);
+        if let Some((group, _)) = eligible.min_by_key(|&(_, load)| load.abs_diff(target_load)) {
             self.on_move(group, to);
         }
     }
@@ -344,8 +346,8 @@ impl<P, R> Shard<P, R> {
                 for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks the replica to quiesce. If it were forwarded, a `PeerDown` for its sender could overtake it,
-                        // and the replica would quiesce under a dead leader. It is declined by waking the leader.
+                        // `Rest` asks the replica to suspend its election timer. A `PeerDown` for the sender could overtake a
+                        // forwarded `Rest`, and the replica would never notice that its leader is dead. `WakeUp` declines it.
                         self.turn
                             .out
                             .send
@@ -357,6 +359,7 @@ impl<P, R> Shard<P, R> {
                 self.on_input(ShardInput::Messages(envelopes));
             }
             ShardInput::Unsent(mut appends) => {
+                // The transport has dropped these appends. The shard that now runs the group must learn that.
                 let has_moved = |unsent: &mut Unsent| self.moved.contains_key(&unsent.group);
                 for unsent in appends.extract_if(.., has_moved).collect::<Vec<_>>() {
                     let group = unsent.group;
@@ -366,7 +369,7 @@ impl<P, R> Shard<P, R> {
             }
             input => match input.group().filter(|&group| {
                 self.must_queue_or_forward(group)
-                    || (self.is_detached(group) && !is_for_core(&input))
+                    || (self.is_detached(group) && !is_raft_only(&input))
             }) {
                 Some(group) => self.queue_or_forward(group, input),
                 None => self.on_input(input),
@@ -396,8 +399,8 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// Whether an input concerns only the Raft core. It cannot affect the state machine, so it need not wait for the apply stage.
-fn is_for_core<P, R>(input: &ShardInput<P, R>) -> bool {
+/// Whether an input concerns only the Raft protocol. It cannot affect the state machine, so it need not wait for the apply stage.
+fn is_raft_only<P, R>(input: &ShardInput<P, R>) -> bool {
     matches!(
         input,
         ShardInput::Propose(..)

@@ -1,7 +1,7 @@
 //! The transfer slot and the disk space that a replica reserves before it writes a snapshot file.
 //!
 //! Each peer has a limited number of **slots**, which bounds the snapshot files that wait to be sent to it. The node's
-//! [space account](crate::space) tracks the free disk space. Its API calls reserving `book`, and a reservation a [`Claim`].
+//! [space account](crate::space) tracks the free disk space. Its `book` method reserves some, and returns a [`Claim`] for it.
 //!
 //! ```text
 //! a peer needs a file ─▶ reserve a slot for that peer ─▶ reserve disk space ─▶ write ─▶ send ─▶ release the slot
@@ -56,7 +56,7 @@ impl Reservation {
 }
 
 impl<P, R> Replica<P, R> {
-    /// The peers that need a snapshot or are receiving one, including unresponsive peers.
+    /// Returns the peers that need a snapshot or are receiving one, including unresponsive peers.
     fn peers_needing_snapshot(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         let min_snapshot_index = self.raft.log().state_floor();
         let peers = self.raft.progress();
@@ -72,7 +72,7 @@ impl<P, R> Replica<P, R> {
             .peers_needing_snapshot()
             .filter(|(_, peer)| !is_receiving_snapshot(peer));
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
-        // No peer is listed yet if the file replaces unreadable entries that a peer needs. The slot is then under this node's id.
+        // A file that replaces unreadable log entries is written before any peer waits for it. Its slot is under this node's id.
         let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
         let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;

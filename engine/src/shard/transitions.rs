@@ -1,5 +1,5 @@
-//! The state that a replica needs only during a transition: a membership change, a join or leave, the repair of its state, or
-//! a move to another shard.
+//! The state that a replica needs only during a transition: a membership change, a join or leave, the rebuilding of a damaged state
+//! machine, or a move to another shard.
 //!
 //! It is allocated on demand, which keeps the thousands of replicas without a transition small.
 
@@ -20,7 +20,7 @@ pub(super) struct Transitions<P> {
     pub committed_changes: Vec<(Index, ConfChange)>,
     /// Tasks for the state machine that are held back until the new membership is durable. `None` if tasks are not held back.
     pub held_apply_tasks: Option<Vec<ApplyTask<P>>>,
-    /// The number of writes of the replica's description (its metadata in the log) that are not durable yet.
+    /// The number of writes of the replica's metadata (its description) to the log that are not durable yet.
     pub pending_description_writes: u32,
     /// Proposed changes whose log index is not known yet, by request number. Each has its arrival tick and its callback.
     pub proposed_changes: BTreeMap<u64, (u64, MembershipReply)>,
@@ -32,9 +32,10 @@ pub(super) struct Transitions<P> {
     pub leave_callers: Vec<LeaveReply>,
     /// The leader's last reason for refusing this replica's rejoin ([`super::rejoining`]).
     pub last_rejoin_refusal: Option<JoinRefusal>,
-    /// The failures of the replica's state, and the progress of their repair.
+    /// The failures of this group's state machine, and the progress of its rebuilding ([`super::refill`]).
     pub failures: Failures,
-    /// Proposals that were appended during a move to another shard ([`super::moving`]). `None` if the group is not moving.
+    /// Proposals that were appended during a move to another shard ([`super::moving`]), each with its entry's index and term and
+    /// its client. `None` if the group is not moving.
     pub detached_proposals: Option<Vec<(Index, Term, P)>>,
 }
 
@@ -56,7 +57,7 @@ impl<P> Default for Transitions<P> {
 }
 
 impl<P> Transitions<P> {
-    /// Whether a caller waits.
+    /// Whether any caller waits for the result of a membership change, a join or a leave.
     pub fn has_waiting_callers(&self) -> bool {
         !(self.proposed_changes.is_empty()
             && self.appended_changes.is_empty()

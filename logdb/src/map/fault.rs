@@ -1,7 +1,7 @@
-//! A fault in a mapped segment (SIGBUS) names the file on standard error and aborts the process.
+//! Handles a fault (SIGBUS) in a memory-mapped log segment: prints the file's name to standard error, and aborts the process.
 //!
-//! The process cannot go on, because the bytes are borrowed and have no way to return an error. A SIGBUS at any other
-//! address goes to the handler that was installed before the first map.
+//! The process cannot continue, because a read from a borrowed slice cannot return an error. A SIGBUS at any other address goes to
+//! the handler that was installed before the first map.
 
 use std::collections::BTreeMap;
 use std::ffi::{c_int, c_void};
@@ -16,17 +16,17 @@ const LOCK_ATTEMPTS: usize = 100_000;
 /// Maps the start address of each memory map to its end address, and to the message that a fault in it prints.
 type Registry = BTreeMap<usize, (usize, String)>;
 
-/// The lock of the standard library is a bare futex, which allocates nothing.
+/// This is the standard library's mutex, because it is a bare futex and allocates nothing in a signal handler.
 static MAPS: Mutex<Registry> = Mutex::new(BTreeMap::new());
 static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// Keeps a map in the registry until it is dropped.
+/// Keeps a map in the registry until it is dropped. The field is the map's start address.
 pub(super) struct Registration(usize);
 
 impl Registration {
     pub(super) fn new(memory: &[u8], file: &File) -> Self {
         PREVIOUS.get_or_init(install);
-        // The file may have been opened as a spare; the kernel knows its present name.
+        // The file may have been renamed since it was opened, so the kernel is asked for its current name.
         let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
         let report = format!(
             "fatal: SIGBUS in log segment {}: the file was truncated, or the device cannot read it. \
@@ -86,7 +86,7 @@ extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void
         if let Some(previous) = PREVIOUS.get() {
             libc::sigaction(signal, previous, ptr::null_mut());
         }
-        // A faulting instruction runs again by itself; a signal from another process has to be repeated.
+        // A faulting instruction runs again after this handler returns. A signal from another process must be raised again.
         if address.is_none() {
             libc::raise(signal);
         }

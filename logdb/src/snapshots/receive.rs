@@ -1,7 +1,8 @@
 //! Receives a snapshot file from a peer.
 //!
-//! The peer is not trusted. This node chooses the file's name, and limits its length to the announced one, for which it has
-//! reserved space. Before the file is published, it is read back from the device and verified against the announcement.
+//! The peer announces the file's header, length and checksum, but is not trusted. This node chooses the file's name, reserves space
+//! for the announced length, and accepts no more bytes. The file is read back from the device and compared with the announcement
+//! before it becomes visible to readers.
 
 use multiraft_engine::snapshot::{IncomingSnapshot, SnapshotError};
 
@@ -28,6 +29,7 @@ impl Incoming {
         }
     }
 
+    /// Counts and logs the refusal of the file, and returns the error. `what` is the reason.
     fn damaged(&self, what: &'static str) -> SnapshotError {
         self.temporary.files.metrics.refused.inc();
         let (group, index) = (self.announced.group, self.announced.snapshot.index);

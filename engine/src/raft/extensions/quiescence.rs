@@ -1,12 +1,13 @@
 //! Quiescence: an idle group stops its heartbeats and its election timers.
 //!
-//! Released names call this state "rest" (`Message::Rest`, `Limits::rest_ticks`, `Group::is_resting`).
-//!
 //! Thousands of idle groups would otherwise send ten heartbeats a second each, which would take most of a node's time.
+//!
+//! The public API calls this state "rest" (`Message::Rest`, `Limits::rest_ticks`, `Group::is_resting`). `Message::Rest` is the
+//! public form of `Quiesce`.
 //!
 //! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` and stops its
 //!    heartbeats.
-//! 2. A follower with the same last entry suspends its election timer. Any other one responds, which wakes the leader.
+//! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss, or when the period ends after some hours.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
@@ -20,7 +21,7 @@
 //! |---|---|
 //! | The leader's process exits or restarts. | The connection closes, and the follower gets [`Input::PeerDown`] at once. |
 //! | The leader's node loses power, or is partitioned. | The transport reports `PeerDown` within seconds (`silence_timeout`). |
-//! | The same, and the follower wakes before that timeout. | The follower finds that the leader's node is silent (see below). |
+//! | As above, but the follower wakes before that timeout. | The follower finds that the leader's node is silent (see below). |
 //!
 //! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
 //! in an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout
@@ -34,13 +35,13 @@
 //! # Other failures
 //!
 //! - A leadership ends while the node's connections stay open. The leader sends each peer one `WakeUp` when it steps down, when its
-//!   replica is deleted, and when it removes that peer. Each replica of a node whose log fails does so too.
+//!   replica is deleted, and when it removes that peer. A node whose log fails sends one for each of its replicas.
 //! - A follower's node fails. `PeerDown` wakes the leader. After a power loss, the leader counts the node as available until the
-//!   `silence_timeout`, even for a configuration change. An awake leader does so for only one election timeout.
-//! - A voter returns that was absent for at least an election timeout before the group quiesced. It gets no heartbeats, and its
-//!   pre-vote wakes the leader. A wiped voter may know no current member, so the leader also wakes when that node connects.
+//!   `silence_timeout`, even when it checks a configuration change. An awake leader would notice after one election timeout.
+//! - A voter was absent for at least an election timeout before the group quiesced, and then returns. It gets no heartbeats, and
+//!   its pre-vote wakes the leader. A wiped voter may know no current member, so the leader also wakes when that node connects.
 //! - The `Quiesce` message is lost. That follower's election timer expires, and its pre-vote wakes the leader.
-//! - A process hangs while its connections stay open. The first request wakes the replica that gets it, as does the period's end.
+//! - A process hangs while its connections stay open. A replica wakes at its next request, or at the end of the period.
 //!
 //! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too.
 //! The transport's queue and the receiver's inbox both accept it even when they are full.
@@ -71,9 +72,9 @@ const NEXT_TICK: u32 = 1;
 pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
-    /// The leader whose last message quiesced this follower. The election timer has not counted the time since.
+    /// The leader whose last message quiesced this follower. The election timer has not run since that message.
     pub leader: Option<NodeId>,
-    /// Ticks that a leader has had without a request or a message.
+    /// Ticks since this leader's last request or message.
     pub idle_ticks: u32,
 }
 
@@ -121,10 +122,10 @@ impl Group {
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
         !self.writes.pending.is_empty()
-            || self.election.promise_elapsed < self.limits.election_ticks
-            || self.lifecycle.membership_goal().is_some()
-            || self.must_announce_format()
-            || self.uncounted_in().is_some()
+            || self.election.promise_elapsed < self.limits.election_ticks // promised not to vote
+            || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
+            || self.must_announce_format() // the group has not recorded this node's command format
+            || self.uncounted_in().is_some() // the group has recorded another disk for this node
             || self.history.needs_ticks()
             || self.log.applying() < self.log.commit()
     }
@@ -164,7 +165,7 @@ impl Group {
         if std::mem::take(&mut self.quiescence.remaining_ticks) > 0
             && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node)
         {
-            self.send(leader, Rpc::WakeUp); // The leader responds to a member only with its next heartbeat.
+            self.send(leader, Rpc::WakeUp); // The leader's next heartbeat serves as the response.
         }
     }
 
@@ -259,13 +260,15 @@ impl Group {
             && !self.needs_ticks()
             && !self.configuration.is_joint()
             && self.configuration.votes(self.node)
-            && self.has_all_incarnations()
+            && self.has_all_incarnations() // the id of each member's data directory is recorded
             && !self.cannot_apply();
+        // `survivors` is set during a forced recovery from the loss of a quorum.
         let keeps_leadership =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
         if !has_no_pending_work || !keeps_leadership {
             return false;
         }
+        // The peer must also have responded to (echoed) a heartbeat from after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
             peer.is_caught_up(last)
                 && leader.reads.has_echo_after_activity(id)
@@ -316,7 +319,8 @@ impl Group {
     }
 }
 
-/// Whether the input makes a `WakeUp` to the leader needless: it is another kind of message from that leader, or a `PeerDown`.
+/// Whether the input makes a `WakeUp` to the leader needless. A `PeerDown` does, and so does any message from that leader except a
+/// `WakeUp`.
 fn needs_no_wake_up(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),

@@ -10,9 +10,9 @@
 //! 2. Node 1 deletes its replica. Node 2 does not know that the entry is committed.
 //! 3. Node 2 campaigns in {1, 2}, and never gets the vote of node 1.
 //!
-//! The replica may be deleted when a quorum of the newest reported configuration has reported that configuration. These members
-//! have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no data is
-//! lost.
+//! The replica may be deleted when a quorum of the members of the newest reported configuration has sent a notice with it. These
+//! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
+//! data is lost.
 //!
 //! A notice may come from a peer that has missed the replica's rejoin. Each notice therefore includes its sender's applied index,
 //! and the replica ignores a sender that has not applied the last configuration change in the replica's own log. That check
@@ -20,14 +20,23 @@
 //!
 //! # Voters that lack the commit index
 //!
-//! A leader may commit a change, and fail before the remaining voters learn the commit index. Possibly only a replica that has lost
-//! its vote by the change knows it. The voters still need that replica's vote, but it refuses a candidate with a shorter log.
+//! A leader may commit a change, and fail before the remaining voters learn the commit index. The only replica that knows it may be
+//! one that the change has removed or demoted. The voters still need its vote, but it refuses a candidate with a shorter log.
 //!
 //! Such a replica therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
 //! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
 //!
 //! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
 //! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
+//!
+//! # Replicas that have lost data
+//!
+//! Three kinds of replica also learn from removal notices that the group continues without them:
+//!
+//! - A [quarantined](super::quarantine) replica (`is_lost`) may have lost votes or entries, so it leaves and joins again.
+//! - An **uncounted** replica runs on a new data directory, while the group has recorded the id of an earlier one. That id is the
+//!   node's [incarnation](super::incarnation).
+//! - A [quorum recovery](super::recovery) may exclude a replica. An operator then forces a minority of the group to continue alone.
 
 use super::lineage::HistorySummary;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +54,7 @@ const MEMBERSHIP_REQUEST_TIMEOUTS: u32 = 3;
 /// Whether a reporting member has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Coverage {
-    /// The member's history summary shows that it has them.
+    /// The summary of the member's log, which its notice includes, shows that it has them.
     Proven,
     /// The member may lack some of them.
     Unknown,
@@ -102,8 +111,10 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A learner that waits for its promotion asks too. It may lack only the commit index, and be the only possible leader.
+        // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
+        // commit index, and be the only possible leader.
         let is_exempt = self.is_lost() || (self.is_joining() && self.wants_to_join());
+        // `tick_incarnation_check` is true when a replica must ask whether the group has recorded its incarnation.
         if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
             return;
         }
@@ -123,7 +134,7 @@ impl Group {
         all
     }
 
-    /// Whether this replica is joining or [quarantined](super::quarantine) (`is_lost`), or is missing from its own configuration.
+    /// Whether this replica is joining or quarantined (`is_joining` covers both), or is missing from its own configuration.
     fn is_non_member(&self) -> bool {
         self.is_joining() || !self.configuration.contains(self.node)
     }
@@ -131,7 +142,9 @@ impl Group {
     /// Sends a removal notice to a non-member. A voter without a leader sends a member its commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.clear_echo(from); // The message may be the final `WakeUp` of a node that has failed.
+            // The sender may have failed, because a final `WakeUp` arrives as this request. The group must not suspend its
+            // heartbeats until the sender has responded to (echoed) another one.
+            leader.reads.clear_echo(from);
         }
         if !self.configuration.contains(from) {
             self.send_report(from, Rpc::RemovalNotice);
@@ -140,8 +153,8 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and history in a message of this kind, once they are durable. A joining replica sends
-    /// nothing.
+    /// Sends this replica's membership and a summary of its log, once they are durable. `kind` wraps them in a message. A joining
+    /// replica sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
@@ -170,6 +183,7 @@ impl Group {
         coverage: Coverage,
     ) {
         let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
+        // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
         if !is_known && !self.shows_bootstrap_before_wipe(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
@@ -180,9 +194,11 @@ impl Group {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
+            // A new witness must get a confirmed commit index (its barrier) from the leader, which may be any of these members.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
+        // A member ignores a report with its own membership index, because that membership includes it.
         let is_outdated = if self.is_non_member() || self.is_uncounted() {
             membership.index < self.membership.index
         } else {
@@ -209,6 +225,8 @@ impl Group {
         {
             return;
         }
+        // The sender must have applied the last configuration change in this log. After a restart, that change is known only once
+        // the log has been scanned (`has_unknown_kinds`).
         let is_readable = self.log.unreadable() <= self.log.applied();
         let needs_log_scan = is_readable && self.log.has_unknown_kinds();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
@@ -250,17 +268,17 @@ impl Group {
         !self.is_joining() && !self.is_lost() && removal_notices.is_some_and(differs)
     }
 
-    /// Whether the quorum that continues without this replica may lack some of its data.
+    /// Whether the quorum that continues without this replica may lack some of its data. The node then exports that data before it
+    /// deletes the replica.
     ///
-    /// That is always possible after a quorum recovery. An ordinary removal needs no further proof. A quarantined replica, or one
-    /// whose [incarnation](super::incarnation) the group does not count, leaves on its own initiative and needs
-    /// [`Coverage::Proven`].
+    /// An ordinary removal loses no data, but a quorum recovery always may. A quarantined or uncounted replica leaves on its own
+    /// initiative, so it needs a quorum with [`Coverage::Proven`].
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(reported) = self.lifecycle.removal_notices() else {
             return false;
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
-            // A quarantined replica still has its state.
+            // Only a quarantined replica has data to lose here, because its state machine still has the state.
             return self.is_lost()
                 && self.term() > Term::ZERO
                 && recovery_count(reported.term) != recovery_count(self.term());
@@ -270,7 +288,7 @@ impl Group {
             || (leaves_on_own_initiative && !reported.has_quorum_of(|it| it == Coverage::Proven))
     }
 
-    /// Requests the replica's deletion once a quorum has reported the removal. An uncounted incarnation only steps down here.
+    /// Requests the replica's deletion once a quorum has reported the removal. An uncounted replica only steps down here.
     fn maybe_finish_removal(&mut self) {
         if self.uncounted_in().is_some() {
             return self.on_uncounted();
@@ -288,8 +306,8 @@ impl Group {
 }
 
 impl Group {
-    /// Sends the commit index to a refused candidate, if this replica has no vote and has applied a change after index
-    /// `candidate_configuration`.
+    /// Sends the commit index to a refused candidate that has missed a change, if this replica is not a voter any more.
+    /// `candidate_configuration` is the index of the candidate's configuration.
     pub(in crate::raft) fn send_commit_notice(
         &mut self,
         to: NodeId,
