@@ -1,4 +1,7 @@
-//! A segment's index file, which holds its items without their blocks of entries. Recovery reads it instead of the segment.
+//! A segment's index file, which recovery reads instead of scanning the segment.
+//!
+//! A segment is a log file that consists of *batches*. A batch holds blocks of entries (its *bodies*), and small *items* that
+//! describe each change to a group. The index file has the items, but not the bodies.
 //!
 //! ```text
 //! 0…05.idx: | magic | crc | segment | first sequence | end | oldest | file bytes | batches | closed |
@@ -13,10 +16,11 @@
 //!   only durable batches.
 //! - **The active segment has no index file while it is written.** Otherwise: 1. a clean shutdown writes one; 2. the next process
 //!   appends and crashes; 3. the next recovery ends the log where the stale index file ends.
-//! - The checksum has the same seed as those of the segment, so an index file from an earlier directory is never accepted.
+//! - The checksum is seeded with the segment's `Generation`: the log's random id and the segment's id. An index file of another
+//!   log or segment is therefore never accepted.
 //!
-//! Blocks are verified when they are read, against the checksum in their item (`index::Position`). After a crash, a background
-//! thread verifies them too (`scrub`).
+//! Recovery from an index file does not verify the blocks. Each block is verified when it is read, against the checksum in its
+//! item (`index::Position`). After a crash, a background thread verifies the blocks too (`scrub`).
 //!
 //! A checkpoint of the whole in-memory index would also shorten a start, but the index would have to be copied under the lock
 //! that appends need. The log therefore has an index file for each segment instead.
@@ -43,7 +47,7 @@ pub(crate) struct IndexFile {
     batches: u32,
     /// The offset at which the last batch ends.
     end: u64,
-    /// The oldest needed segment, according to the last batch's header.
+    /// The oldest segment that the log still needs, according to the last batch's header.
     oldest: SegmentId,
     /// The item count, the lengths and the items of each batch.
     encoded_batches: Vec<u8>,
@@ -54,7 +58,7 @@ pub(crate) struct IndexFile {
 pub(crate) enum Ending {
     /// The segment is full, and the log continues in the next one.
     Sealed,
-    /// The log was shut down cleanly. Its last batch proves that the previous one was durable.
+    /// The log was shut down cleanly, and ends in this segment. The last batch's header records that the one before was durable.
     Closed,
 }
 
@@ -63,6 +67,7 @@ pub(crate) struct Stored {
     pub(crate) index_file: IndexFile,
     pub(crate) batches: Vec<Batch>,
     pub(crate) ending: Ending,
+    /// The length of the segment file.
     pub(crate) file_bytes: u64,
 }
 
@@ -105,7 +110,7 @@ impl IndexFile {
         self.end
     }
 
-    /// Returns the oldest needed segment, according to the last batch's header.
+    /// Returns the oldest segment that the log still needs, according to the last batch's header.
     pub(crate) fn oldest(&self) -> SegmentId {
         self.oldest
     }
@@ -241,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_is_found_and_a_flipped_bit_or_another_generation_is_not() {
+    fn an_index_file_round_trips_and_invalid_contents_are_rejected() {
         let mut index_file = IndexFile::default();
         index_file.push(&header(7, 0), &[]);
         index_file.push(&header(8, 0), &[]);
@@ -275,22 +280,23 @@ mod tests {
             ..generation
         };
         assert!(IndexFile::decode(&bytes, other).is_none());
-        // Bodies that are claimed by no item, and an end beyond the file.
-        let mut claims = IndexFile::default();
-        claims.push(&header(7, 9), &[]);
+        // A batch whose body bytes belong to no item is rejected.
+        let mut orphan_bodies = IndexFile::default();
+        orphan_bodies.push(&header(7, 9), &[]);
         assert!(
             IndexFile::decode(
-                &claims.encode(generation, 1 << 16, Ending::Sealed),
+                &orphan_bodies.encode(generation, 1 << 16, Ending::Sealed),
                 generation
             )
             .is_none()
         );
+        // A batch that ends beyond the segment file is rejected.
         let short = index_file.encode(generation, 4096, Ending::Sealed);
         assert!(IndexFile::decode(&short, generation).is_none());
     }
 
     #[test]
-    fn only_names_of_outlines_are_taken_for_outlines() {
+    fn only_index_file_names_are_parsed() {
         let name = file_name(SegmentId(0x1f));
         assert_eq!(name, "000000000000001f.idx");
         assert_eq!(segment_of(&name), Some(SegmentId(0x1f)));

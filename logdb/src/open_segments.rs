@@ -1,8 +1,9 @@
 //! The file descriptors and memory maps of segments, and the limit on how many full segments are open.
 //!
 //! A log of many gigabytes has more segments than a process may have open files. A full segment is therefore closed when the next
-//! one starts, reopened by a read, and closed again when it is the least recently read one. All of this happens under the
-//! state's lock, as does the check whether a freed segment still has readers.
+//! one starts. A read reopens it, and closes the least recently read segment if too many are open.
+//!
+//! The lock of the log's state is held while a segment is opened or closed, and while a freed segment is checked for readers.
 
 use std::io;
 use std::sync::atomic::{Ordering, fence};
@@ -15,7 +16,7 @@ use crate::map::Map;
 
 /// The upper bound for open full segments, whatever the process's limit is.
 const MAX_OPEN: u64 = 512;
-/// Full segments may use the process's descriptor limit divided by this. Connections and the store need the rest.
+/// Full segments may use one in this many of the process's descriptors. Connections and the key-value store need the rest.
 const DESCRIPTOR_DIVISOR: u64 = 8;
 /// The descriptor limit that is assumed if the process has none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;
@@ -79,6 +80,8 @@ impl OpenSegment {
     }
 
     /// Returns the segment's memory map, if the disk supports maps. The segment must be full, so that its bytes cannot change.
+    ///
+    /// A new map keeps `guard` alive. The guard is the lock on the log's directory, which must outlive all mapped bytes.
     pub(crate) fn map(&mut self, guard: Option<&Arc<dyn Send + Sync>>) -> io::Result<Option<Map>> {
         if self.map.is_none()
             && let Some(file) = &self.file

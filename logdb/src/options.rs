@@ -19,7 +19,7 @@ const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
 /// The default of [`Options::max_spares`].
 pub const DEFAULT_SPARES: u32 = 8;
 
-/// The cluster and node that own a log. A directory keeps its identity for ever.
+/// The cluster and node that own a log. The identity of a log's directory never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster; nodes of different clusters never share data.
@@ -35,17 +35,17 @@ pub struct Options {
     pub dir: PathBuf,
     /// The identity that the directory must have. A new directory gets it.
     pub identity: Identity,
-    /// Size of a segment file; default 32 MiB. A multiple of 4 KiB from 64 KiB to 1 GiB. A volume below 1 GiB limits it
-    /// to 1/32 of its size.
+    /// The size of a segment file; default 32 MiB. It must be a multiple of 4 KiB from 64 KiB to 1 GiB. On a volume below 1 GiB,
+    /// it is capped at 1/32 of the volume's size.
     pub segment_bytes: u64,
-    /// The maximum number of freed segments that are kept for reuse, besides the prepared next one; default 8. The
-    /// rest is deleted.
+    /// The maximum number of spares, which are unused segment files that are kept for reuse; default 8. The file that is prepared
+    /// as the next segment does not count. Further freed segments are deleted.
     pub max_spares: u32,
-    /// The number of spare files that are allocated in advance, besides the prepared next segment, so that a growing log does not
-    /// wait for them; at most `max_spares`; default 0.
+    /// The number of spares that are allocated in advance, so that a growing log does not wait for new files; at most
+    /// `max_spares`; default 0.
     pub preallocated: u32,
-    /// The size in bytes at which a batch is closed and a new one starts; default 4 MiB. A larger write of one group is not
-    /// split, because it must be atomic.
+    /// The size in bytes at which a new batch starts; default 4 MiB. A batch combines the writes of many groups into one disk
+    /// write. A larger write of one group is not split, because it must be atomic.
     pub batch_bytes: u64,
     /// Bytes of the newest batches that stay in memory; default 4 MiB. Batches that are not yet
     /// durable are always in memory.
@@ -76,7 +76,8 @@ impl Options {
         }
     }
 
-    /// Limits the segments on a small volume. A power of two keeps their size when the volume's size varies a little.
+    /// Reduces the segment size on a small volume. The result is rounded down to a power of two, so that it usually stays the same
+    /// when the volume's size varies a little.
     pub(crate) fn fit_to(&mut self, volume: Volume) {
         let max_bytes = volume.limit(self.segment_bytes, DEFAULT_SEGMENT_BYTES);
         if max_bytes < self.segment_bytes {

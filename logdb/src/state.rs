@@ -1,5 +1,8 @@
-//! The in-memory state that appends, reads and the writer share. One lock protects it, and is not held while blocks are read or
-//! written.
+//! The in-memory state that appends, reads and the writer share. One lock protects it, and is not held during block I/O.
+//!
+//! An append adds *items*, each of which describes one change to a group, to a *pending batch* and to the index. The writer
+//! stores each batch in a segment file with one write and one sync. The index maps a group's entries to *spans*: a span is the
+//! part of one stored block of entries that is neither truncated nor compacted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -50,16 +53,18 @@ pub(crate) struct State {
     pub(crate) next_sequence: u64,
     /// All batches up to this one are on stable storage.
     pub(crate) durable: u64,
-    /// The oldest needed segment according to the newest durable header.
+    /// The oldest segment that the log still needs, according to the newest durable batch header.
     pub(crate) oldest_published: SegmentId,
-    /// The oldest needed segment according to the header before that. Older segments may be freed, as `compact` explains.
+    /// The same value according to the previous header. Older segments may be freed, as the module `compact` explains.
     pub(crate) oldest_confirmed: SegmentId,
-    /// Whether the newest durable batch has items, and no later header proves yet that it was durable.
+    /// Whether the newest durable batch has items, and is the last one on disk. Each header records which earlier batches were
+    /// synced. Until a later header *proves* this for a batch, recovery cannot tell damage to it from a torn write.
     pub(crate) is_tail_unproven: bool,
+    /// The write error that has fenced (permanently stopped) the log.
     pub(crate) fenced: Option<Arc<io::Error>>,
-    /// Whether a thread has claimed the writer: the log's own thread, or a caller that waits for its append.
+    /// Whether a thread is acting as the writer. That is either the log's own thread, or a caller that waits for its append.
     pub(crate) is_writer_claimed: bool,
-    /// Whether the log's thread sleeps with a timeout, after which it proves the newest batch.
+    /// Whether the log's thread sleeps with a timeout, after which it writes a header that proves the newest batch durable.
     pub(crate) is_idle_timer_armed: bool,
     /// Whether the compactor may have work.
     pub(crate) is_compaction_due: bool,
@@ -68,6 +73,7 @@ pub(crate) struct State {
     pub(crate) stored: Vec<StoredGroup>,
     /// The batch in flight, and the most recently written ones.
     pub(crate) cache: BatchCache,
+    /// The emptied vectors of a written batch, whose allocations the next batch reuses.
     pub(crate) spare_lists: Lists,
 }
 
@@ -109,10 +115,11 @@ impl State {
         LogError::Fenced(fenced.unwrap_or_else(|| Arc::new(closed())))
     }
 
-    /// Adds a shard's writes to the pending batch and the index. The observer gets the shard's ticket when they are durable.
+    /// Adds a shard's writes to the pending batch and the index. When they are durable, the log's observer is notified with the
+    /// shard's sequence number for them (its ticket).
     pub(crate) fn append(&mut self, batch: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
         self.append_writes(&batch.writes, packed, batch_bytes);
-        let pending = self.make_pending(0, u64::MAX);
+        let pending = self.make_pending(0, u64::MAX); // the last batch, whatever its size
         pending.acknowledge(batch.shard, batch.ticket);
     }
 
@@ -124,12 +131,13 @@ impl State {
         batch_bytes: u64,
     ) -> u64 {
         self.append_writes(writes, packed, batch_bytes);
-        let pending = self.make_pending(0, u64::MAX);
+        let pending = self.make_pending(0, u64::MAX); // the last batch, whatever its size
         pending.appends += 1;
         pending.sequence
     }
 
-    /// Adds writes to the pending batches and the index. `packed` holds all their blocks, or is empty if compression is off.
+    /// Adds writes to the pending batches and the index. `packed` holds the stored form of all their blocks if compression is on,
+    /// and is empty otherwise.
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
@@ -170,6 +178,7 @@ impl State {
             self.push(group, &Item::Meta(meta.clone()), None);
         }
         if let Some((index, term)) = write.restart_after {
+            // A snapshot replaces the log: all entries are removed, and the log continues after `index`.
             let first = self.index.group(group).map(|g| g.state.compacted.0.next());
             self.push(
                 group,
@@ -317,7 +326,7 @@ impl WriteQueue for State {
 }
 
 impl BlockRead {
-    /// Reads, verifies and trims the block. The caller does not hold the state's lock.
+    /// Reads and verifies the block, and trims it to the requested entries. The caller does not hold the state's lock.
     pub(crate) fn load(&self, group: GroupId) -> Result<Block, LogError> {
         self.check(group, self.fetch()?)
     }
@@ -344,14 +353,15 @@ impl BlockRead {
         })
     }
 
+    /// Decompresses the block, verifies it against the index, and trims it to the requested entries.
     fn check(&self, group: GroupId, bytes: Bytes) -> Result<Block, LogError> {
         let damaged = LogError::Damaged {
             group,
             index: self.first,
         };
         let block = pack::unpack(bytes, self.at.block_bytes).map_err(|_| damaged)?;
-        let is_another = block.checksum() != self.at.checksum;
-        if is_another || block.first() > self.first || block.last() < self.last {
+        let has_other_checksum = block.checksum() != self.at.checksum;
+        if has_other_checksum || block.first() > self.first || block.last() < self.last {
             let index = self.first;
             return Err(LogError::Damaged { group, index });
         }

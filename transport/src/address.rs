@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! kind        source                                    order        removed
-//! named       the memberships of this node's groups     round robin  when no group names the address
-//! introduced  the peer, or a node that claims its id    first        after one failure
+//! named       the memberships of this node's groups     round robin  when no membership has the address
+//! introduced  a message from the peer (unverified)      first        after one failure
 //! ```
 //! An address is unverified until the peer has responded there: a group may be created with a wrong address, and any node can
 //! send an introduction. The list therefore keeps all addresses, and moves to the next one after each failure. A new address
@@ -32,17 +32,17 @@ impl Addresses {
         self.introduced.iter().chain(after).chain(before)
     }
 
-    /// Whether a group names this peer.
+    /// Whether the membership of one of this node's groups has an address for this peer.
     pub fn is_named(&self) -> bool {
         !self.named.is_empty()
     }
 
-    /// Whether no group names this peer, but it was introduced.
+    /// Whether the peer's only address comes from an introduction.
     pub fn is_only_introduced(&self) -> bool {
         self.named.is_empty() && self.introduced.is_some()
     }
 
-    /// Replaces the addresses that this node's groups name. If one of them is new, it is tried before the others.
+    /// Replaces the named addresses. A new address is tried next. If there is none, the current address stays next.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.named.contains(address);
         let new = addresses.iter().position(is_new);
@@ -61,7 +61,7 @@ impl Addresses {
 
     /// Records the address from an introduction, which is tried next.
     pub fn introduce(&mut self, address: PeerAddress) {
-        // An address that a group names is not kept a second time.
+        // If the address is also a named one, only the index moves to it.
         let position = self.named.iter().position(|named| *named == address);
         self.next = position.unwrap_or(self.next);
         self.introduced = position.is_none().then_some(address);
@@ -76,7 +76,7 @@ impl Addresses {
         }
     }
 
-    /// Records that the peer responded at `address`. An address that was introduced during the dial is discarded.
+    /// Records that the peer responded at `address`, which is then tried next. Any other introduced address is discarded.
     pub fn on_success(&mut self, address: &PeerAddress) {
         self.introduce(address.clone());
     }
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn named_addresses_are_tried_in_turn_and_a_new_one_next() {
+    fn named_addresses_rotate_on_failure_and_a_new_address_is_tried_next() {
         let mut known = Addresses::default();
         assert_eq!(order(&known), []);
         known.name(vec![at(1), at(2)]);
@@ -133,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn the_address_that_answered_stays() {
+    fn an_address_that_responded_is_tried_first() {
         let mut known = Addresses::default();
         known.name(vec![at(1), at(2)]);
-        known.introduce(at(6)); // while 2 is dialled
+        known.introduce(at(6)); // arrives while port 2 is being dialled
         known.on_success(&at(2));
         assert_eq!(order(&known), [2, 1]);
-        known.on_success(&at(7)); // introduced before it was dialled
+        known.on_success(&at(7)); // an address that is not named is kept as the introduced one
         assert_eq!(order(&known), [7, 2, 1]);
     }
 }

@@ -3,8 +3,9 @@
 //! The files are read every two seconds. Changed files that are valid are used from the next handshake on. Invalid files are
 //! logged, and the previous contents stay in use. The code calls such a reload a *renewal*.
 //!
-//! The files are also reloaded separately: an invalid key does not block a new revocation list, and an invalid list does not
-//! block a new key. A handshake never reads a file. The owner of a connection verifies the peer again after each reload
+//! One invalid file does not block the others: a new revocation list is used despite an invalid key, and the reverse.
+//!
+//! A handshake never reads a file. The task that owns a connection verifies its peer again after each renewal
 //! ([`Renewed::subscribe`]).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -96,7 +97,7 @@ impl PemFile {
                     "expected a revocation list of version 2, as PEM or DER: {error}"
                 ))
             })?;
-            // The verifier would read the first list only.
+            // The verifier would ignore all but the first list of an issuer.
             if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
                 return Err(
                     self.unusable("two revocation lists have the same issuer: keep the newer one")
@@ -106,7 +107,7 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// Rejects a new file that lacks a list in use or has an older one, because that would undo revocations.
+    /// Rejects a new revocation file that omits a list in use, or has an older version of one. Either would undo revocations.
     fn check_not_older(
         &self,
         new: &[u8],
@@ -157,10 +158,10 @@ impl PemFile {
 
 /// Whether the revocation list `new` is older than `used`. That holds in two cases:
 ///
-/// - Its number or its date is lower, and neither is higher. One lower value is not enough, because a CA may restart its
-///   numbering, and a clock may be wrong.
-/// - It omits a revoked certificate without having a higher number. Otherwise a list that was generated from a lost or stale
-///   file would be accepted because of its date.
+/// - Its CRL number or its date is lower, and the other value is not higher. One lower value alone proves nothing, because a CA
+///   may restart its numbering, and a clock may be wrong.
+/// - It omits a revoked certificate, and its CRL number is not higher. Without this rule, a list that a CA has generated from
+///   outdated records would be accepted because of its recent date.
 fn is_older<'a>(new: &RevocationList<'a>, used: &RevocationList<'a>) -> bool {
     let number = new.crl_number().cmp(&used.crl_number());
     let date = new.last_update().cmp(&used.last_update());
@@ -172,6 +173,7 @@ fn is_older<'a>(new: &RevocationList<'a>, used: &RevocationList<'a>) -> bool {
         || (number.is_le() && !serials(used).is_subset(&serials(new)))
 }
 
+/// Whether `authority` has issued one of the revocation lists.
 fn has_list_of(lists: &[CertificateRevocationListDer], authority: &TrustAnchor) -> bool {
     let mut lists = lists
         .iter()
@@ -245,6 +247,7 @@ impl CertificateFiles {
         self.crl.as_ref().map(PemFile::read_pem).transpose()
     }
 
+    /// Reads the certificate, the key and the CAs, and combines them with the given revocation lists.
     fn read_with(&self, crl: Option<Vec<u8>>) -> Result<Contents, CertificateError> {
         Ok(Contents {
             certificate: self.certificate.read_pem()?,
@@ -264,6 +267,7 @@ impl CertificateFiles {
         self.adds_no_authority(&new, used).then_some(new)
     }
 
+    /// Whether each CA in the PEM data `new` is already in use. Returns false if either set of CAs cannot be parsed.
     fn adds_no_authority(&self, new: &[u8], used: &Contents) -> bool {
         let parse = |pem| self.authority.as_ref()?.certificates(pem).ok();
         let both = parse(new).zip(used.authority.as_deref().and_then(parse));
@@ -288,20 +292,21 @@ impl CertificateFiles {
             let trusted = file.parse_authorities(pem)?;
             let roots = authorities.insert(Arc::clone(&trusted.roots));
             // A file with only the lists of other CAs would undo every revocation.
-            let is_ours = roots.roots.iter().any(|root| has_list_of(&lists, root));
+            let has_trusted_list = roots.roots.iter().any(|root| has_list_of(&lists, root));
             if let Some(crl) = self
                 .crl
                 .as_ref()
-                .filter(|_| !is_ours && list == CrlSource::File)
+                .filter(|_| !has_trusted_list && list == CrlSource::File)
             {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
                     file.path.display()
                 )));
             }
-            let suspect = self.crl.as_ref().unwrap_or(file);
+            // An error is attributed to the revocation file if there is one, and otherwise to the CA file.
+            let blamed_file = self.crl.as_ref().unwrap_or(file);
             let built =
-                client_verifiers(&trusted, lists).map_err(|error| suspect.unusable(error))?;
+                client_verifiers(&trusted, lists).map_err(|error| blamed_file.unusable(error))?;
             [verifier, optional_verifier] = built.map(Some);
         }
         Ok(Certificates {
@@ -318,6 +323,7 @@ impl CertificateFiles {
 /// The origin of the revocation list in a reload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CrlSource {
+    /// The list was just read from its file. The file must have a list of a trusted CA.
     File,
     /// The list is already in use. It may remain after its CA is removed.
     InUse,
@@ -404,10 +410,12 @@ impl<T: Clone> Renewed<T> {
             .read()
             .and_then(|contents| self.adopt(contents, CrlSource::File))
         {
+            // First partial update: the revocation lists.
             let used = || self.state.lock().used.clone();
             let list = files
                 .read_crl()
                 .and_then(|crl| self.adopt(Contents { crl, ..used() }, CrlSource::File));
+            // Second: the removal of CAs. The errors of this update and the next are ignored, because `error` is logged.
             if let authority @ Some(_) = files.fewer_authorities(&used()) {
                 drop(self.adopt(
                     Contents {
@@ -417,6 +425,7 @@ impl<T: Clone> Renewed<T> {
                     CrlSource::InUse,
                 ));
             }
+            // Third: the certificate and its key.
             let Contents { authority, crl, .. } = used();
             drop(
                 files
@@ -446,6 +455,7 @@ impl<T: Clone> Renewed<T> {
         }
     }
 
+    /// Validates changed contents, builds a new value from them, and notifies the subscribers. An error changes nothing.
     fn adopt(&self, contents: Contents, list: CrlSource) -> Result<(), CertificateError> {
         let mut state = self.state.lock();
         if contents == state.used {

@@ -4,24 +4,24 @@
 //! other's address: 1. node 7 wants to join the group of nodes 1 to 3, and has their addresses; 2. they would learn its address
 //! from the membership change; 3. node 7's request for this change never arrives, because no node dials it.
 //!
-//! A node with a higher id that restarts on a new address has the same problem. A node that has no connection for messages with
-//! a lower id therefore dials that peer, sends its own address, and waits to be dialled:
+//! A node with a higher id that restarts on a new address has the same problem. A disconnected node therefore dials each peer
+//! with a lower id, sends its own address, and waits to be dialled. A *hello* is the first message of the handshake:
 //!
 //! ```text
 //! higher id                                lower id
-//!   hello, kind 3                      ─▶
+//!   hello (kind 3: introduction)       ─▶
 //!                                      ◀─  hello
 //!   u16 port | u16 host bytes
 //!   | host, UTF-8 | u32 crc32          ─▶  learns the address
 //!                                      ◀─  closes
-//!                                      ◀─  dials the address: hello, kind 1
+//!                                      ◀─  dials the address: hello (kind 1: messages)
 //! ```
 //! The checksum covers the port, the length and the host. An empty host stands for the source IP address of the introduction.
-//! The address is not sent to a peer with minor version 0, which cannot decode it.
+//! The address is not sent to a peer with minor protocol version 0, which cannot decode it.
 //!
 //! Invariants:
 //! - An introduction never ends a connection.
-//! - A failed introduction is not counted or reported as a failure. It is retried with backoff until the lower id has dialled.
+//! - A failed introduction does not count as a connection failure. It is retried with backoff until the lower id has dialled.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -69,7 +69,7 @@ async fn introduce_once(link: &Link, address: &PeerAddress) {
         Ok(()) => tracing::debug!(%node, %address, "introduced itself"),
         Err(error) => {
             tracing::debug!(%node, %address, %error, "could not introduce itself");
-            link.on_not_introduced(address);
+            link.on_not_introduced(address); // the next attempt uses the peer's next address
         }
     }
 }
@@ -106,7 +106,7 @@ pub fn encode(address: &PeerAddress) -> Bytes {
     out.freeze()
 }
 
-/// Reads what [`encode`] wrote. The host may be empty, and the port 0.
+/// Reads an address in the format of [`encode`]. The host may be empty, and the port may be 0.
 pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, Error> {
     let mut header = [0; HEADER_BYTES];
     reader.read_exact(&mut header).await?;

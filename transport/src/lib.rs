@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //! - The appends and forwarded proposals of one group to one peer keep their order. The data of other groups may overtake them
-//!   if they are large or deferred.
+//!   if they are large, or if they are deferred (briefly delayed to share a frame).
 //! - Control messages, such as heartbeats and votes, keep their order and overtake data ([`queue`]).
 //! - A message that cannot be queued or sent is dropped and counted. A sender never blocks.
 //! - No frame exceeds the receiver's limits.

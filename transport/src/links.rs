@@ -1,8 +1,10 @@
-//! The links to all peers of a node, and the tasks that connect them.
+//! The links to all peers of a node, and the tasks that connect them. A *link* holds one peer's addresses, queue and connection.
 //!
-//! This node dials each peer with a higher id. It sends its address to each peer with a lower id, which then dials back
-//! ([`mod@crate::introduce`]). Either task runs while there is an address to try: one that a group's membership names, or one
-//! from an introduction that has not failed yet.
+//! Each link has one *dial task*. For a peer with a higher id, the task dials the peer. For a peer with a lower id, it sends an
+//! *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
+//!
+//! The task runs while there is an address to try. A *named* address comes from the membership of one of this node's groups. An
+//! *introduced* address comes from an introduction, and is dropped after one failure.
 //!
 //! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
 //! have to learn that it was removed.
@@ -57,15 +59,15 @@ impl Links {
         })
     }
 
-    /// Lets the dial tasks begin. The caller must have set the observer.
+    /// Lets the dial tasks begin. The caller must have set the observer, which is the engine's callback for messages and events.
     pub fn start(&self) {
-        self.started.set(()).ok(); // a second observer changes nothing
+        self.started.set(()).ok(); // a repeated call has no effect
     }
 
     /// Spawns a task that is aborted at the transport's shutdown.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(tasks) = &mut *self.tasks.lock() {
-            while tasks.try_join_next().is_some() {}
+            while tasks.try_join_next().is_some() {} // frees the finished tasks
             tasks.spawn_on(task, &self.runtime);
         }
     }
@@ -80,25 +82,27 @@ impl Links {
         self.send_deferring(envelopes, None)
     }
 
+    /// Like [`Self::send`], but the messages that `may_defer` selects may be delayed briefly, so that they share a frame.
     pub(crate) fn send_deferring(
         &self,
         mut envelopes: Vec<Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
+        // The sort groups the messages by peer. Each iteration removes one peer's messages from the end.
         envelopes.sort_by_key(|envelope| Reverse(envelope.to));
         let mut unsent = Vec::new();
         while let Some(node) = envelopes.last().map(|envelope| envelope.to) {
             let first = envelopes.partition_point(|envelope| envelope.to > node);
-            let own = envelopes.drain(first..);
+            let peer_envelopes = envelopes.drain(first..);
             match self.get(node) {
-                Some(link) => unsent.append(&mut link.push_deferring(own, may_defer)),
-                None => unsent.extend(own.as_slice().iter().filter_map(Unsent::of)),
+                Some(link) => unsent.append(&mut link.push_deferring(peer_envelopes, may_defer)),
+                None => unsent.extend(peer_envelopes.as_slice().iter().filter_map(Unsent::of)),
             }
         }
         unsent
     }
 
-    /// Sets the addresses that this node's groups name for a peer, and starts its dial task if necessary.
+    /// Sets a peer's named addresses, and starts its dial task if necessary.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
             self.change(self.known.lock(), node, |link| link.name(addresses));
@@ -129,6 +133,7 @@ impl Links {
         Ok(())
     }
 
+    /// Applies `change` to the addresses of a peer's link. Starts the dial task if `change` returns `Seek::Begin`.
     fn change(
         self: &Arc<Self>,
         mut links: MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>>,
@@ -163,6 +168,7 @@ impl Links {
         self.remove_idle(link.node);
     }
 
+    /// Searches for the cluster's registered nodes, and announces this node's address to them. `seeds` are extra addresses to try.
     pub(crate) async fn find_peers(self: Arc<Self>, seeds: Vec<PeerAddress>) {
         self.started.wait().await;
         discovery::find_peers(Arc::clone(&self.common), seeds).await;
@@ -179,6 +185,7 @@ impl Links {
             .collect()
     }
 
+    /// Returns the number of frames received from each connected peer that pings frequently. A rising number shows a live peer.
     pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
         let links = self.known.lock();
         let liveness_counters = links
@@ -187,7 +194,7 @@ impl Links {
         liveness_counters.collect()
     }
 
-    /// Returns the peers that this node's groups name, each with its first address.
+    /// Returns the peers that are members of this node's groups, each with the address to try first.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
         let named = links.iter().filter(|(_, link)| link.is_named());
@@ -196,10 +203,10 @@ impl Links {
             .collect()
     }
 
-    /// Serves an incoming connection for messages until it ends.
+    /// Serves an incoming connection for messages until it ends. `reached` holds the peer's address and the source of that address.
     ///
     /// # Errors
-    /// Too many connected peers belong to no group of this node.
+    /// The peer is unknown, and the limit for connected peers without a known address is reached.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -251,12 +258,13 @@ async fn dial_forever(link: &Link) {
             Ok(connection) => {
                 backoff.reset();
                 let peer = connection.1.clone();
-                let elsewhere = common
+                // If the address book prefers another address, the link reports that one (`Told`) instead of the dialled one.
+                let preferred_address = common
                     .admission
                     .book
                     .best(link.node)
                     .filter(|best| *best != address);
-                let reached = elsewhere.map_or(Reached::Dialled(address), Reached::Told);
+                let reached = preferred_address.map_or(Reached::Dialled(address), Reached::Told);
                 let generation = link.connect(reached, peer);
                 connection::run(link, generation, connection).await;
             }

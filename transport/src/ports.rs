@@ -1,7 +1,9 @@
 //! The peer URLs of a node that replaces an etcd member. Such a node may have several listeners, each with or without TLS.
 //!
-//! A membership stores no scheme. A node therefore dials with the scheme of its own listeners first, and then with the other.
-//! It dials without TLS only where it also listens without TLS, so an attacker gains nothing by making TLS fail.
+//! A group's membership stores addresses without a scheme (`http` or `https`). A node therefore tries the scheme of its own
+//! listeners first, and then the other one.
+//!
+//! A node dials without TLS only if it has a plaintext listener itself. An attacker thus gains nothing by making TLS fail.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -17,7 +19,7 @@ use crate::socket::{is_local, unix_path};
 /// The maximum number of peers whose scheme is remembered.
 const MAX_PEERS: usize = 256;
 
-/// The listeners for a node's peer URLs. The default has none, and the node then listens as its [`Config`](crate::Config) says.
+/// The listeners for a node's peer URLs. The default has none, and the node then uses the address in its [`Config`](crate::Config).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerPorts {
     /// Each listening address, and whether it uses TLS. Only a failure to bind the first one is fatal.
@@ -29,6 +31,7 @@ pub struct PeerPorts {
 }
 
 impl PeerPorts {
+    /// Whether any listener uses TLS.
     pub fn has_tls(&self) -> bool {
         self.listeners.iter().any(|(_, has_tls)| *has_tls)
     }
@@ -37,11 +40,14 @@ impl PeerPorts {
         self.listeners.iter().any(|(_, has_tls)| !has_tls)
     }
 
+    /// Whether `peer` may be dialled without TLS, which requires a plaintext listener. On a node that also has a TLS listener, a
+    /// plaintext listener on a local address permits this only for local peers.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
         let mut plain = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
         plain.any(|(own, _)| !self.has_tls() || !is_local(&own.host) || is_local(&peer.host))
     }
 
+    /// Extends a peer's addresses with their aliases.
     pub(crate) fn with_aliases(&self, mut addresses: Vec<PeerAddress>) -> Vec<PeerAddress> {
         let known = self
             .aliases
@@ -60,11 +66,12 @@ impl PeerPorts {
 #[derive(Default)]
 pub(crate) struct Dialler {
     pub ports: PeerPorts,
-    /// Whether the last connection to a peer had TLS.
+    /// Whether the last connection to a peer had TLS. The key `None` stands for all peers whose id is not known before dialling.
     had_tls: Mutex<BTreeMap<Option<NodeId>, bool>>,
 }
 
 impl Dialler {
+    /// Calls `connect` with the scheme that is most likely to work. Retries with the other scheme if plaintext is permitted.
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (Option<NodeId>, &PeerAddress),
@@ -83,7 +90,7 @@ impl Dialler {
         {
             return connect(credentials.clone()).await;
         }
-        let with = |has_tls| {
+        let credentials_for = |has_tls| {
             if has_tls {
                 credentials.clone()
             } else {
@@ -96,12 +103,12 @@ impl Dialler {
             .get(&peer)
             .copied()
             .unwrap_or(self.ports.has_tls());
-        match connect(with(has_tls)).await {
+        match connect(credentials_for(has_tls)).await {
             // A listener of the other scheme closes the connection.
             Err(Error::Io(error)) if error.kind() != ErrorKind::ConnectionRefused => {}
             result => return result,
         }
-        let connected = connect(with(!has_tls)).await?;
+        let connected = connect(credentials_for(!has_tls)).await?;
         let mut known = self.had_tls.lock();
         if known.len() >= MAX_PEERS {
             known.clear();
@@ -116,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_dials_without_tls_only_as_far_as_it_listens_so() {
+    fn plaintext_dialling_requires_a_matching_plaintext_listener() {
         let at = |host: &str| PeerAddress {
             host: host.to_owned(),
             port: 1,

@@ -48,7 +48,7 @@ pub struct Stream {
     /// The certificate chain that the peer presented, beginning with the leaf.
     pub(crate) chain: Vec<CertificateDer<'static>>,
     /// Whether the peer's certificate must name its node id.
-    names_node: bool,
+    must_name_node: bool,
 }
 
 /// The read half of a connection.
@@ -77,14 +77,15 @@ impl Stream {
         };
         // This placeholder name is neither sent nor checked. The peer's identity is checked after the TLS handshake.
         let name = ServerName::try_from("multiraft").expect("a name");
-        let ends = certificates.current();
+        let tls_config = certificates.current();
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        let connector = ends
+        // A node may have separate certificates for outgoing connections (`dialling`).
+        let connector = tls_config
             .dialling
-            .map_or(ends.connector, |own| own.current().connector);
+            .map_or(tls_config.connector, |own| own.current().connector);
         let stream = connector.connect(name, stream).await?;
-        let stream = Self::tls(stream.into(), remote, &ends.check);
-        ends.check
+        let stream = Self::tls(stream.into(), remote, &tls_config.check);
+        tls_config.check
             .check_dialled(&stream.chain, socket::certified_name(&address.host))?;
         Ok(stream)
     }
@@ -95,11 +96,11 @@ impl Stream {
         let Credentials::Certificates(certificates) = credentials else {
             return Ok(Self::plain(stream, remote));
         };
-        let ends = certificates.current();
+        let tls_config = certificates.current();
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        let stream = ends.acceptor.accept(stream).await?;
-        let stream = Self::tls(stream.into(), remote, &ends.check);
-        ends.check.check_accepted(&stream.chain, remote).await?;
+        let stream = tls_config.acceptor.accept(stream).await?;
+        let stream = Self::tls(stream.into(), remote, &tls_config.check);
+        tls_config.check.check_accepted(&stream.chain, remote).await?;
         Ok(stream)
     }
 
@@ -110,7 +111,7 @@ impl Stream {
             writer: Writer::Plain(writer),
             remote,
             chain: Vec::new(),
-            names_node: false,
+            must_name_node: false,
         }
     }
 
@@ -123,7 +124,7 @@ impl Stream {
             writer: Writer::Tls(writer),
             remote,
             chain,
-            names_node: *check == PeerCheck::Node,
+            must_name_node: *check == PeerCheck::Node,
         }
     }
 
@@ -133,7 +134,7 @@ impl Stream {
     /// The certificate is missing, or names another node.
     pub fn check_identity(&self, cluster_id: u64, node: NodeId) -> Result<(), Error> {
         match self.chain.first() {
-            _ if !self.names_node => Ok(()),
+            _ if !self.must_name_node => Ok(()),
             Some(certificate) => check_identity(certificate, cluster_id, node),
             None => Err(Error::Refused("it has shown no certificate")),
         }
@@ -175,8 +176,8 @@ impl Writer {
         }
     }
 
-    /// Writes all pieces with as few system calls as possible. Plaintext is written without copying. With TLS, pieces share
-    /// records.
+    /// Writes all pieces with as few system calls as possible. Plaintext is written without copying. With TLS, several pieces are
+    /// combined into one TLS record.
     pub async fn send_pieces(&mut self, pieces: Vec<Bytes>) -> Result<(), Error> {
         self.drain(&mut pieces.into()).await
     }

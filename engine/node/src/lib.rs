@@ -26,16 +26,16 @@
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
 //! let node = Node::builder(1, dir).start(InMemory::<Counter>::default()).await?;
-//! node.create(7, [(1, node.address())]).await?; // group 7 and its members, each of which makes this call
+//! node.create(7, [(1, node.address())]).await?; // creates group 7; each listed member must make this call
 //! assert_eq!(node.call(7, "abc").await?, 3); // returns once a majority has stored it and this node has applied it
 //! assert_eq!(node.read(7, |counter| counter.0).await?, 3); // a linearizable read
 //! node.shut_down().await?;
 //! # Ok(())
 //! # }
 //! ```
-//! A command may take effect even though its response is lost. Wrap a state in [`Once`] to apply each command of a
-//! session at most once, however often it is sent. A session ends with its process, so a restarted client must first
-//! read the state to learn whether its last command took effect.
+//! A command may take effect even though its response is lost, so a retry may apply it twice. To prevent that, wrap the state in
+//! [`Once`] and send the commands through a [`Session`]. A session ends with its process. A restarted client must therefore read
+//! the state to learn whether its last command took effect.
 //!
 //! [`State`] is the simple interface: a group's state is in memory, and is saved as a whole. A state machine with its own storage
 //! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. [`Node::host`] gives

@@ -20,8 +20,8 @@ pub trait State: Default + Send + 'static {
     /// The result of a command, which is returned to its proposer.
     type Output: Send + 'static;
 
-    /// Whether commands are applied on the thread that runs Raft, which is fastest. Set it to `false` where a command or
-    /// a read may take more than a millisecond: it would delay heartbeats.
+    /// Whether commands are applied on the thread that runs Raft, which is fastest. Set it to `false` if a command or a read may
+    /// take more than a millisecond, because that would delay heartbeats.
     const APPLIES_INLINE: bool = true;
 
     /// Applies a command. It must be deterministic: no clock, no randomness, and no iteration order of a hash map.
@@ -81,7 +81,7 @@ impl<S> InMemory<S> {
         self.read_applied(group, Index::ZERO, inspect).ok()
     }
 
-    /// Calls `inspect` with a group's state. Fails unless the group has applied entry `needed`.
+    /// Calls `inspect` with a group's state. Fails unless the group has applied the entry at `min_applied`.
     pub(crate) fn read_applied<T>(
         &self,
         group: GroupId,
@@ -167,6 +167,7 @@ impl<S: State> StateMachine for InMemory<S> {
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Infallible> {
         let mut outputs = Vec::with_capacity(entries.len());
+        // A run is a sequence of entries of one group. The first loop loads the groups' states into the CPU cache.
         let runs = entries.chunk_by(|one, next| one.0 == next.0);
         let groups = self.groups.lock();
         for group in runs.clone().filter_map(|run| groups.get(&run[0].0)) {
@@ -220,7 +221,7 @@ impl<S: State> StateMachine for InMemory<S> {
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<Infallible>> {
         let removed = self.groups.lock().remove(&group);
-        drop(removed); // not under the lock that all groups need
+        drop(removed); // frees the state after the map's lock is released
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Breaks the latency of a proposal down into stages.
 //!
-//! The host records a timestamp in a proposal's [`Timeline`] at the end of each stage. The shard, which is the event loop that runs
-//! the group, reads no clock itself. One iteration of that loop is a *turn*.
+//! A shard is the event loop that runs a group, and one iteration of that loop is a *turn*. The shard reads no clock. Its host
+//! therefore inspects the inputs and effects of each turn, and records the end of each stage in the proposal's [`Timeline`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub enum Stage {
     Leader,
     /// The sync of this node's log.
     Log,
-    /// Replication to a majority, as far as it takes longer than the local sync.
+    /// The additional wait for replication to a majority after the local sync.
     Peers,
     /// The shard's loop iteration that commits the entry.
     Commit,
@@ -139,6 +139,7 @@ impl Timelines {
             .map_or(self.ticket, |batch| batch.ticket);
         let mut end = None;
         for task in &effects.apply {
+            // `Await` means that a proposal has got its log index. `Apply` means that entries are committed.
             if let ApplyTask::Await(group, index, _, client) = task
                 && let Some(timeline) = &client.timeline
             {
@@ -159,7 +160,7 @@ impl Timelines {
         }
     }
 
-    /// Drops the timelines of proposals that ended without being committed.
+    /// Drops the timelines of proposals that ended without being committed. No caller holds a reference to them any more.
     pub fn prune(&mut self) {
         self.uncommitted.retain(|_, waiting| {
             waiting.retain(|(_, timeline)| Arc::strong_count(timeline) > 1);

@@ -3,8 +3,12 @@
 //! A leader sends heartbeats to prevent elections. With check-quorum, it steps down if no quorum has responded for an election
 //! timeout (thesis §6.2). Log replication is in [`super::replicate`].
 //!
-//! A witness is a voter that stores only entry headers. Survivors are the members that an operator has named for a quorum
-//! recovery ([`super::extensions::recovery`]).
+//! Three extensions of Raft appear in this file:
+//!
+//! - A **witness** is a voter that stores only entry headers.
+//! - A **quorum recovery** lets an operator shrink a group that has lost its quorum to the members that remain, which are the
+//!   **survivors** ([`super::extensions::recovery`]).
+//! - An idle group **quiesces**: its leader stops sending heartbeats ([`super::extensions::quiescence`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +28,7 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// The ticks for which appends to witnesses wait for a lagging voter with data. The wait lasts at most twice as long.
+/// Appends to witnesses wait this many ticks for a lagging voter with data, and at most twice as many.
 pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
@@ -36,14 +40,14 @@ pub struct Leader {
     pub(super) reads: ReadRounds,
     /// Ticks since the election.
     pub(super) ticks: u64,
-    /// The incarnations (data directory ids) that peers have presented, and that the membership has not recorded yet.
+    /// The incarnations (data directory ids) that peers have reported, and that the membership has not recorded yet.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// The log's last index at the two latest multiples of [`WITNESS_DELAY_TICKS`] ticks, the older one first. A peer that has the
-    /// older index counts as up to date.
+    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. A peer that
+    /// has reached the older sample counts as up to date.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
-    /// The request of a wiped node whose former incarnation is being removed.
+    /// The join request of a node whose disk was wiped. It waits until the node's former incarnation is removed from the group.
     pub(super) pending_rejoin: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
@@ -51,7 +55,7 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// The transferee, if it has requested the transfer as the group's preferred leader.
+    /// The transferee, if it has requested the transfer itself because it is the group's preferred leader.
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, and may ask for it.
     pub(super) offered_to: Option<NodeId>,
@@ -61,7 +65,7 @@ pub struct Leader {
     /// 2. The remaining voters do not know that the change is committed, so they still need its vote.
     /// 3. It refuses the vote because its log is longer, and the group never elects a leader.
     ///
-    /// The rule also covers a change of an earlier leader. Only the empty entry of this term follows the change then.
+    /// The rule also applies if an earlier leader appended the change. This leader then appends only the empty entry of its term.
     pub(super) is_leaving: bool,
     /// Whether the transferee has the whole log, so that `TimeoutNow` follows the next appends.
     pub(super) timeout_now_due: bool,
@@ -173,7 +177,8 @@ impl Leader {
 }
 
 impl Group {
-    /// Becomes the leader after a won election, and records the term in the replica's history ([`super::extensions::lineage`]).
+    /// Becomes the leader after winning an election. Also records a mark for the new term, by which replicas detect a diverged copy
+    /// of the group ([`super::extensions::lineage`]).
     pub(super) fn become_leader(&mut self) {
         self.start_leading();
         self.create_term_mark();
@@ -233,7 +238,7 @@ impl Group {
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
         self.election.is_first_candidate = false;
-        self.forget_hand_over();
+        self.forget_hand_over(); // an earlier transfer no longer keeps this replica from requesting the leadership
         self.reset_election_timer();
         self.set_leader(Some(self.node));
     }
@@ -247,13 +252,14 @@ impl Group {
         }
     }
 
-    /// Scans the entries from before the restart for configuration changes, if this replica needs to know them.
+    /// Scans the entries from before the restart for configuration changes, if this replica needs to know them. The **kind** of
+    /// such an entry (command or configuration change) is unknown until then.
     ///
-    /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need it too:
+    /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need the scan too:
     ///
-    /// - A replica that has received a removal notice.
-    /// - A replica that may lead temporarily without its state, and thus applies nothing ([`super::extensions::refill`]).
-    /// - A voter without a leader that may have to report a committed index to a joining replica ([`super::extensions::barrier`]).
+    /// - A replica that a peer has notified of its removal.
+    /// - A replica that has lost its state and applies nothing, but may lead temporarily ([`super::extensions::refill`]).
+    /// - A leaderless voter that may have to report a committed index (a barrier) to a joiner ([`super::extensions::barrier`]).
     pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
         if !self.log.has_unknown_kinds() {
             return;
@@ -307,6 +313,7 @@ impl Group {
             self.become_follower(self.hard_state.term, None);
             return;
         }
+        // After a quorum recovery, commits wait until the read lease of any former leader has ended.
         let awaited_lease_end = self.awaits_lease_end();
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -328,10 +335,10 @@ impl Group {
             }
         }
         if awaited_lease_end {
-            self.maybe_commit(); // no further write or response may follow
+            self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
         // The periodic work of the extensions.
-        self.prune_lineage();
+        self.prune_lineage(); // drops the term marks that no member needs any more
         self.record_incarnations();
         self.maybe_leave_joint();
         self.advance_recovery();
@@ -340,8 +347,8 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// Check-quorum applies again once the survivors form a quorum. A leader that then lost a survivor would otherwise stay in
-    /// place, and prevent another recovery.
+    /// The result is false again once the survivors form a quorum, so that check-quorum applies. Otherwise a leader that then lost
+    /// a survivor would never step down, and would prevent another recovery.
     pub(super) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -360,8 +367,8 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter that a pending change removes does not count once it has declined this leader's snapshot. That change may have
-    /// deleted it. If it is joining again, it responds forever but acknowledges nothing.
+    /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its replica may have been
+    /// deleted and be joining again. Such a replica keeps responding, but acknowledges no entries.
     fn has_live_quorum(&mut self) -> bool {
         let next = self.pending_configuration();
         let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
@@ -389,6 +396,7 @@ impl Group {
         };
         let read_round = leader.reads.next_round();
         if self.limits.reads != ReadMode::Index {
+            // A read lease is measured from the time at which its heartbeat round was sent.
             leader
                 .reads
                 .note_time(self.driver.now, self.limits.election_ticks);
@@ -407,7 +415,7 @@ impl Group {
     /// Records that the peer is alive, and counts its response for the pending reads.
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
         if self.is_resting() {
-            return; // a delayed response: the peer gets a new heartbeat when the quiescence ends
+            return; // the group is quiesced, so the response is late; the peer gets a new heartbeat when the group wakes
         }
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
@@ -416,7 +424,7 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
-        peer.on_word(leader.ticks);
+        peer.on_word(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
         if leader.reads.awaits(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);

@@ -2,7 +2,7 @@
 //!
 //! The paper assumes that a server keeps its disk and its state machine. A replica here can lose either, and can leave its group
 //! and return. Its [`Phase`] says what it may do meanwhile. [`Phase::rights`] is the table of those rules, and
-//! [`Phase::may_become`] is the table of transitions.
+//! [`Phase::may_become`] is the table of transitions. The variants of [`Phase`] explain the names in this diagram:
 //!
 //! ```text
 //!               bootstrap                                  a quorum confirms the removal
@@ -16,20 +16,19 @@
 //!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
 //! ```
 //!
-//! The phases use these terms:
+//! A new replica of a running group first asks for a committed index, its **barrier**. It becomes a member when it receives a
+//! snapshot that covers the barrier. The group records the member's **incarnation**, which is the random id of its node's data
+//! directory. A wiped disk gets a new incarnation, so the replica on it must join again.
 //!
-//! - An **incarnation** is the random id of a node's data directory. It changes when the disk is wiped.
-//! - A **barrier** is a committed index that the group reports to a new replica. The replica's first snapshot must cover it.
-//! - A **history** is a group's sequence of entries. A second one arises from a second bootstrap, or from restored old disks.
-//! - A **quorum recovery** is an operator's way to shrink a group that has lost its quorum.
-//! - An **export** saves a replica's data to a file before it is deleted or overwritten.
-//! - The **shard** is the event loop that drives the replica.
+//! Two events can leave a replica with entries that its group lacks. A second bootstrap, or a restore of old disks, creates a
+//! second sequence of entries, called another **history**. A **quorum recovery** lets an operator continue a group without some
+//! of its members. In both cases an **export** saves the replica's data to a file before it is deleted or overwritten.
 //!
-//! A phase is computed from the facts that the rules of Raft need anyway: [`Lifecycle`], the log and the history. It therefore
-//! cannot disagree with them. Several facts can hold at once, such as a conflict and a missing state. The first matching variant
-//! of [`Phase`] then applies, and the replica serves only if each of them allows it.
+//! The phase is not stored. It is computed from [`Lifecycle`], the log and the history, so it cannot disagree with them. The
+//! conditions of several phases can hold at once, such as a conflict and a missing state. The first matching variant of [`Phase`]
+//! then applies, and the replica serves clients only if all matching phases allow it.
 //!
-//! Quiescence and a move to another shard are not phases, because they change none of a replica's rights.
+//! A replica keeps its rights while it is idle or moves to another shard (event loop), so these states are not phases.
 
 mod state;
 #[cfg(test)]
@@ -45,7 +44,7 @@ use crate::types::NodeId;
 /// The status of a replica. An earlier variant takes precedence over a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// Only the term, the vote and the last membership remain. The shard keeps them, and the core no longer exists.
+    /// The replica is deleted. Its shard keeps only the term, the vote and the last membership.
     Left,
     /// The shard deletes the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
     Deleting,
@@ -55,15 +54,15 @@ pub(crate) enum Phase {
     Outcast,
     /// The replica may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
     Quarantined,
-    /// The replica joins automatically, in place of an uncounted or rolled-back one.
+    /// The replica joins automatically. It replaces one that was `Uncounted`, or whose disk was rolled back to an older copy.
     Rejoining,
     /// The replica is new, and waits for its barrier and its first snapshot.
     Joining,
-    /// The group has recorded another incarnation of this node as the member.
+    /// The group has recorded another incarnation of this node as the member, so it does not count this replica.
     Uncounted,
     /// The state machine cannot apply the next entry.
     Halted,
-    /// The state is missing, or a snapshot is replacing it. The log and all promises are intact.
+    /// The state machine's state is missing, or a snapshot is replacing it. The log, the term and the vote are intact.
     Refilling,
     /// The replica has no leader, and members with another history of the group keep it from electing one.
     InConflict,
@@ -80,7 +79,7 @@ pub(crate) enum Phase {
 pub(crate) struct Rights {
     pub votes: Votes,
     pub leads: Leads,
-    /// Whether the replica may report that it is ready, or resume serving after a failure.
+    /// Whether the replica may report that it is ready for clients, or resume serving them after a failure.
     pub serves: bool,
     pub deletion: Deletion,
 }
@@ -194,7 +193,7 @@ impl Group {
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// The part of the phase that the log stores. A restart derives the other parts again.
+    /// The part of the phase that the log stores. A restart derives the other parts again. `Standing::Lost` means quarantined.
     pub fn standing(&self) -> Standing {
         if self.is_lost() {
             Standing::Lost
@@ -215,10 +214,10 @@ impl Group {
         self.lifecycle.quarantine().is_some()
     }
 
-    /// Whether the group may depend on this joining replica, which is so after the first message of a leader.
+    /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
-    /// A witness may be counted as soon as it has its barrier, because it then asks to join. A later replica in its place might
-    /// get no barrier.
+    /// That is the case after the first message from a leader. A witness (a voter without data) asks to join as soon as it has its
+    /// barrier, so it may be counted from then on. If it were deleted, its replacement might never get a barrier.
     pub fn is_counted(&self) -> bool {
         self.lifecycle.leader_commit().is_some()
             || (self.barrier_to_store().is_some() && !self.is_lost())
@@ -247,7 +246,7 @@ impl Group {
         }
     }
 
-    /// Enters [`Phase::Exporting`]. The deletion after the export records this membership.
+    /// Enters [`Phase::Exporting`]. `membership` is stored as the last membership when the replica is deleted after the export.
     pub(crate) fn become_exporting(&mut self, membership: Membership) {
         self.stop(Stop::Exporting(Box::new(membership)));
     }
@@ -260,11 +259,11 @@ impl Group {
         }
     }
 
-    /// Ends the replica's part in its group, and commits its whole log for the export. Otherwise:
+    /// Stops the replica, and marks its whole log as committed so that the export includes all entries. Otherwise:
     ///
-    /// 1. A write is acknowledged.
-    /// 2. Its holders crash before they store the commit index.
-    /// 3. A recovery excludes them, and their exports lack the write.
+    /// 1. A write is acknowledged to its client.
+    /// 2. The replicas that hold it crash before they store the commit index.
+    /// 3. A quorum recovery excludes those replicas, and their exports lack the write.
     fn stop(&mut self, stop: Stop) {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
@@ -278,7 +277,7 @@ impl Group {
         self.lifecycle.stop().is_some()
     }
 
-    /// Leaves [`Phase::Outcast`]. Only a recovery may follow, because the whole log counts as committed.
+    /// Leaves [`Phase::Outcast`]. Only a quorum recovery may follow, because `stop` has marked the whole log as committed.
     pub(crate) fn end_outcast(&mut self) {
         if self.phase() == Phase::Outcast {
             self.lifecycle.set_stop(None);

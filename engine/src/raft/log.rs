@@ -8,8 +8,10 @@
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
 //! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
 //!
-//! The **apply stage** runs the state machine on committed entries. After a restart, the kinds of the stored entries (command or
-//! configuration change) are unknown until the log has scanned them.
+//! The **apply stage** runs the state machine on committed entries.
+//!
+//! After a restart, the **kinds** of the stored entries (command or configuration change) are unknown. The log scans those
+//! entries to find the pending configuration changes.
 //!
 //! # Invariants
 //!
@@ -45,8 +47,8 @@ pub enum ApplyRule {
     /// 3. After a crash, the state is ahead of the log.
     #[default]
     Durable,
-    /// The entry may be returned together with its write. The caller must complete [`super::effects::Effects::write`] before it
-    /// applies the entry.
+    /// The core may hand out the entry for applying in the same effects that write it. The caller must complete
+    /// [`super::effects::Effects::write`] before it applies the entry.
     WithWrite,
 }
 
@@ -98,7 +100,7 @@ pub struct RaftLog {
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in the `unscanned` range.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The entries from before the restart that were not scanned for configuration changes yet. The range excludes its first index.
+    /// The range `start < index <= end` of entries from before the restart that were not scanned for configuration changes yet.
     unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
@@ -115,6 +117,7 @@ impl RaftLog {
         cache_limit: usize,
         apply_rule: ApplyRule,
     ) -> Self {
+        // Each element of `stored.terms` is the first index, the last index and the term of a run of entries.
         let last = stored.terms.last().map_or(stored.compacted.0, |t| t.1);
         assert!(
             applied <= last,
@@ -203,8 +206,8 @@ impl RaftLog {
 
     /// Returns the highest index up to `index` whose term is at most `term`.
     ///
-    /// A peer whose entry at `index` has that term cannot match this log any later.
-    /// The search skips a whole term at a time (Raft §5.3).
+    /// If a peer's entry at `index` has `term`, the two logs cannot match beyond the returned index. The search skips a whole
+    /// term at a time (Raft §5.3).
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
         while at > self.compacted.0 && self.term(at).is_some_and(|t| t > term) {
@@ -263,7 +266,7 @@ impl RaftLog {
         Ok(first_truncated)
     }
 
-    /// Whether an append has another term at a committed entry.
+    /// Whether an append disagrees with this log about the term of a committed entry. The sender's log has then diverged.
     pub(super) fn is_contradicted(&self, prev: (Index, Term), blocks: &[Block]) -> bool {
         let differs = |(index, term): (Index, Term)| {
             index <= self.commit && self.term(index).is_some_and(|own| own != term)
@@ -341,9 +344,10 @@ impl RaftLog {
             || self.restart_after.is_some()
     }
 
-    /// Whether a committed configuration change may not have taken effect yet.
+    /// Whether a committed configuration change may not have taken effect yet. Any unscanned entry may be such a change.
     ///
-    /// `in_force` is the index of the last change that has. The state machine may be behind that index, or may have lost its state.
+    /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
+    /// state was lost.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
@@ -497,13 +501,14 @@ impl RaftLog {
     /// Drops the cached entries up to `acknowledged` that are durable and handed to the apply stage.
     /// Returns the bytes still cached.
     ///
-    /// An idle group would otherwise keep its last entries forever. The node's log has its own cache for all groups.
+    /// An idle group would otherwise keep its last entries in memory forever. Later reads use the storage layer's shared cache.
     pub fn release(&mut self, acknowledged: Index) -> usize {
         let done = self.durable.min(self.applying).min(acknowledged);
         while self.cache.drop_first(done) {}
         self.cache.bytes()
     }
 
+    /// Loads the start of the first cached block into the CPU cache.
     pub(super) fn prefetch(&self) {
         self.cache.prefetch();
     }

@@ -126,14 +126,15 @@ pub enum RoleName {
 pub struct Group {
     id: GroupId,
     node: NodeId,
-    /// The id of this node's data directory. With 0, the replica checks neither incarnations nor histories.
+    /// The random id of this node's data directory, which changes when the disk is wiped. The value 0 turns off the checks for
+    /// wiped disks and for diverged copies of the group.
     incarnation: u64,
     limits: Arc<Limits>,
 
     // The state of the paper's Figure 2
     /// The term never falls, and the vote changes only with the term. The current commit index is in `log`.
     hard_state: HardState,
-    /// The last entry has no later term than `hard_state`, except on a quarantined replica.
+    /// The last entry's term never exceeds the current term, except on a quarantined replica (see `lifecycle`).
     log: RaftLog,
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
@@ -146,8 +147,8 @@ pub struct Group {
     membership: Arc<Membership>,
     /// The quorum sets of `membership`.
     configuration: Arc<Configuration>,
-    /// The index of the last change that the core has applied or rejected. It never exceeds the commit index, unless it is the
-    /// index of `membership`.
+    /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
+    /// equals `membership.index`.
     applied_change: Index,
 
     // Time and I/O
@@ -168,37 +169,37 @@ pub struct Group {
     lifecycle: Lifecycle,
     /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
-    /// The state of the suspended timers in an idle group.
+    /// The state of quiescence, in which an idle group suspends its heartbeats and election timers.
     quiescence: Quiescence,
     /// The version of the state machine's commands that this node supports.
     format: NodeFormat,
-    /// The term in which this replica has transferred its leadership away, or zero.
+    /// The term in which this replica has transferred its leadership away, or zero. It does not request the leadership back.
     transferred_in: Term,
-    /// Ticks since the last membership request of a replica whose incarnation the group has not recorded.
+    /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
-    /// Whether the replica began in this process, as an initial member with an empty log.
+    /// Whether the replica was created by this process as an initial member with an empty log. Its disk may have been wiped.
     is_new_founder: bool,
     /// See [`Self::expect_blank_voters`].
     #[cfg(feature = "scenarios")]
     has_blank_voters: bool,
 }
 
-/// The latest reports of the code that drives the core.
+/// The values that the driver has last reported.
 #[derive(Debug)]
 struct Driver {
     /// The reading of a monotonic clock, for leases. It never falls.
     now: Moment,
     /// Whether the node's log accepts new entries.
     log_space: Room,
-    /// The bytes of this group that the apply stage accepts.
+    /// The byte limit for this group's entries at the apply stage, which runs the state machine. Zero pauses applying.
     apply_bytes: usize,
 }
 
 impl Group {
     /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
     ///
-    /// `applied` is the last index that the state machine has applied. With `first_candidate`, the replica is the preferred leader,
-    /// which campaigns at once in a group that never had a leader. `seed` determines all random choices, such as election timeouts.
+    /// `applied` is the last index that the state machine has applied. `first_candidate` marks the group's preferred leader, which
+    /// campaigns at once if the group has never had a leader. `seed` determines all random choices, such as election timeouts.
     pub fn restore(
         own: Identity,
         stored: &StoredGroup,
@@ -215,7 +216,8 @@ impl Group {
             mut membership,
             ..
         } = description;
-        // A barrier is the committed index that a joining replica must reach. `Standing::Lost` means quarantined.
+        // A joining replica waits for a snapshot that covers a committed index, its barrier. A quarantined replica
+        // (`Standing::Lost`) may have lost a vote or an entry, and must leave its group and join again.
         let barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -238,7 +240,7 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            log.await_state(); // a rolled-back replica is quarantined, but keeps its log and its state
+            log.await_state(); // skipped for a quarantined replica that still has a log: it keeps its log and its state
         }
         let is_new_founder = lifecycle.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
@@ -258,7 +260,7 @@ impl Group {
             applied_change: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
-                // A replica without a term has made no promise that the restart could have erased.
+                // With read leases, a replica promises not to vote for a while. A replica without a term has made no such promise.
                 promise_elapsed: if hard_state.term == Term::ZERO {
                     limits.election_ticks
                 } else {
@@ -324,7 +326,7 @@ impl Group {
             Input::ConfChange(index, change) => self.on_conf_change(index, &change),
             Input::Applied(index) => self.on_applied(index),
             Input::Compact(index) => self.on_compact(index),
-            Input::Wish(wish) => self.on_desired_membership(wish),
+            Input::Wish(wish) => self.on_desired_membership(wish), // a request to join or leave
             Input::TransferLeadership(to) => self.on_transfer(to),
             Input::WantLeadership => self.want_leadership(),
             Input::Import(snapshot) => self.on_import(snapshot),
@@ -385,7 +387,7 @@ impl Group {
             self.log.applied() <= self.log.commit(),
             "only committed entries are applied"
         );
-        self.learn_kinds(source);
+        self.learn_kinds(source); // scans the entries from before a restart for configuration changes
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
         self.queue_write();
@@ -478,6 +480,8 @@ impl Group {
 
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
+        // Entries from before a restart have unknown kinds until they are scanned or applied. Any of them may be a configuration
+        // change, so a leader commits nothing meanwhile.
         let had_unknown_kinds = self.log.has_unknown_kinds();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
@@ -488,19 +492,20 @@ impl Group {
             leader.release_reservations(index);
         }
         if had_unknown_kinds {
-            self.maybe_commit(); // applied entries hide no pending change
+            self.maybe_commit(); // the entries of unknown kind may all be applied now
         }
         self.maybe_leave_joint();
-        self.add_wiped_node_again();
-        self.advance_recovery();
+        self.add_wiped_node_again(); // follows the removal of that node's former incarnation
+        self.advance_recovery(); // continues an operator's recovery from a lost quorum
     }
 
-    /// Handles an append that the transport has dropped before sending it.
+    /// Handles an append that the transport has dropped before sending it. `prev` is the index that precedes its entries.
     fn on_unsent(&mut self, node: NodeId, prev: Index) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_unsent(prev);
+            // Appends to witnesses (voters without data) may have been waiting for this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         }
     }
@@ -568,7 +573,7 @@ impl Group {
             from: self.node,
             to,
             term,
-            incarnation: 0,
+            incarnation: 0, // the receiving transport fills this in
             message,
         }
     }

@@ -1,9 +1,9 @@
 //! Snapshots (Raft §7, thesis ch. 5): a leader sends one in place of compacted entries, and a follower installs it.
 //!
-//! The core handles only a snapshot's metadata. Its driver, the shard, writes, sends and restores the file.
+//! The core handles only a snapshot's metadata. Its caller, the shard, writes, sends and restores the file.
 //!
-//! A joining replica also starts from a snapshot. That snapshot must cover its barrier, which is a committed entry that the group
-//! has reported to it ([`super::extensions::barrier`]).
+//! A replica that joins a running group also starts from a snapshot. It first asks the group for a committed index, its
+//! **barrier**, and declines any snapshot that does not cover that index ([`super::extensions::barrier`]).
 
 use rand::Rng;
 
@@ -22,8 +22,8 @@ impl Group {
 
     /// Sends a snapshot to a peer that needs compacted entries or has lost its state. Returns whether one was sent.
     ///
-    /// A snapshot is expensive, so only a peer that has responded recently gets one. A witness stores no state and needs only the
-    /// message. If that message is lost, the next probe detects it.
+    /// A snapshot is expensive, so only a peer that has responded recently gets one. A witness is a voter without state, so it gets
+    /// the message but no file. If that message is lost, the witness rejects the next append.
     pub(super) fn send_snapshot(
         &mut self,
         to: NodeId,
@@ -36,8 +36,9 @@ impl Group {
         if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
             return false;
         }
-        let floor = self.log.state_floor();
-        // A joining peer needs a snapshot from after its addition. An older one may date from an earlier membership of that node.
+        let floor = self.log.state_floor(); // the lowest snapshot index from which this log can continue
+        // A peer that requests a snapshot needs one that includes the current membership. An older snapshot may date from before
+        // that node was removed and added again.
         let membership_index = self.membership.index;
         let from = peer
             .state_missing
@@ -63,7 +64,7 @@ impl Group {
         true
     }
 
-    /// Schedules a newly saved snapshot for the peers that have requested one.
+    /// Makes the leader send a newly saved snapshot to the peers that have requested one.
     pub(crate) fn on_snapshot_saved(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -87,6 +88,7 @@ impl Group {
             SnapshotOutcome::Sent => peer.snapshot_retry = Retry::default(),
             SnapshotOutcome::Failed => {
                 let draw = |range| self.rng.random_range(range);
+                // The delay before the first retry is based on the election timeout.
                 let (retry, first) = (&mut peer.snapshot_retry, self.limits.election_ticks);
                 retry.on_failure(leader.ticks, first, draw);
             }
@@ -94,8 +96,9 @@ impl Group {
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Requests a snapshot from the leader.
-    /// A joining replica obtains its barrier first, and uses index zero to show that it has no log.
+    /// Requests a snapshot from the leader. The request names the lowest acceptable index.
+    ///
+    /// A member names at least index 1. A joining replica obtains its barrier first, and then names zero because it has no log.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
         let snapshot_request =
             |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
@@ -108,7 +111,7 @@ impl Group {
         if barrier.entry.is_none() {
             return self.request_barrier([leader]);
         }
-        // The leader would send a declined snapshot again.
+        // After declining a snapshot, the replica asks for a newer one. The leader would otherwise send the same one again.
         let declined = barrier.declined.filter(|(term, _)| *term == self.term());
         let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
         self.send(leader, snapshot_request(from));
@@ -116,7 +119,7 @@ impl Group {
 
     /// Handles a snapshot from the leader (Raft §7, Figure 13).
     ///
-    /// The response acknowledges the commit index, which covers an installed snapshot. It never acknowledges more. Otherwise:
+    /// The response acknowledges the log only up to the commit index, which covers an installed snapshot. Otherwise:
     ///
     /// 1. The replica has an older leader's entry after the snapshot, and acknowledges it.
     /// 2. The leader reports its own entry at that index as committed.
@@ -140,7 +143,8 @@ impl Group {
         self.accept_up_to(from, last);
     }
 
-    /// Starts a new group from another group's snapshot, in that snapshot's term. The replica must have no term and no log yet.
+    /// Imports another group's snapshot as the initial state of a new group, and adopts its term. The replica must have no term
+    /// and no log yet.
     pub(super) fn on_import(&mut self, snapshot: Snapshot) {
         if self.hard_state.term != Term::ZERO || self.log.last() != Index::ZERO {
             tracing::error!(group = %self.id, "an import into a group that has begun: ignored");
@@ -182,7 +186,7 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        self.history.on_tail_replaced();
+        self.history.on_tail_replaced(); // adopts the leader's records for detecting a diverged copy of the group
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }

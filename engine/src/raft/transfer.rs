@@ -12,10 +12,10 @@ use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// Starts a transfer to `to`, which must be a voter with data. A transfer to the leader itself cancels the current one.
-    /// A follower forwards the request to its leader.
+    /// Starts a transfer to `to`, which must be a voter that stores the data (not a witness). A transfer to the leader itself
+    /// cancels the current one. A follower forwards the request to its leader.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
-        // After a quorum recovery, a former leader's read lease must end first.
+        // An operator may have forced this leader's election (a quorum recovery). A former leader's read lease must then end first.
         if self.awaits_lease_end() {
             return;
         }
@@ -62,14 +62,15 @@ impl Group {
     }
 
     /// Campaigns at once, at the leader's request. No pre-vote is needed, because the leader wants to be replaced.
+    // The argument `true` of `become_candidate` marks the election as a leadership transfer.
     pub(super) fn on_timeout_now(&mut self) {
         if matches!(self.role, Role::Follower) && self.may_campaign() {
             self.become_candidate(true);
         }
     }
 
-    /// Returns the best transferee and its match index: the most up-to-date peer that may lead and passes the filter.
-    /// `rotation` selects among peers with equal logs.
+    /// Returns the best transferee and its match index: the most up-to-date peer that may lead and satisfies `is_eligible`.
+    /// `rotation` breaks ties, so a caller that increments it tries peers with equal logs in turn.
     pub(super) fn best_transferee(
         &self,
         rotation: u64,
@@ -85,6 +86,6 @@ impl Group {
         candidates.rotate_right(steps);
         candidates
             .into_iter()
-            .max_by_key(|best_transferee| best_transferee.1)
+            .max_by_key(|&(_, matched)| matched)
     }
 }

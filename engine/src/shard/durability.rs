@@ -1,7 +1,7 @@
-//! Reports to a replica that its write is durable, without running the replica just for that where possible.
+//! Tells a replica that its write is durable. Where possible this waits for the replica's next input, which saves a separate step.
 //!
-//! A shard combines the writes of its replicas into a **batch**, whose sequence number is its **ticket**. When the batch is
-//! durable, the shard itself sends the responses that have waited for it. The replica finds out in one of two ways:
+//! A shard (an event loop over many replicas) combines their writes into a **batch**, whose sequence number is its **ticket**.
+//! When the batch is durable, the shard sends the responses that have waited for it. A replica learns of it in one of two ways:
 //!
 //! - Usually it **polls** at its next input, by comparing its ticket with the newest durable one. A replica with a pending write
 //!   receives ticks, so there is always a next input.
@@ -33,8 +33,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Records that the new batch contains the replica's write `number`. The replica polls for at most one write, which must
-    /// have entries. It subscribes for any other.
+    /// Records that the new batch contains the replica's write `number`. The replica polls if the write has entries and no other
+    /// write is being polled. Otherwise it subscribes to the batch.
     pub(super) fn track_write(
         &mut self,
         number: u64,
@@ -57,10 +57,12 @@ impl<P, R> Replica<P, R> {
         in_flight: &mut VecDeque<BatchInFlight>,
         newest: &mut BatchInFlight,
     ) {
+        // `transitions` is set during a membership change, a repair of the replica, or a move to another shard.
         if let Some(write) = self
             .polled_write
             .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
         {
+            // The write's batch is either in flight, or is the newest one, which has not been submitted yet.
             let at = in_flight.partition_point(|batch| batch.ticket < write.ticket);
             in_flight
                 .get_mut(at)

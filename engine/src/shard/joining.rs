@@ -1,13 +1,12 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
-//! The shard passes the desired membership to the core as a [`Wish`], and the core sends the requests to the leader.
+//! The shard is the event loop that drives each replica's Raft state machine, the **core**. It tells the core to join or leave
+//! with a [`Wish`], and the core sends the requests to the leader. The waiting callers are kept in the replica's `transitions`.
 //!
-//! Two kinds of replica are deleted and then rejoin automatically. A **quarantined** replica has lost log entries that it may
-//! have acknowledged (the core's `is_lost`). An **uncounted** replica has another data directory than its group has recorded
-//! ([`super::rejoining`]).
+//! A replica that its group cannot trust is deleted, and a new one then rejoins automatically. This happens in two cases:
 //!
-//! The **core** is the replica's Raft state machine. Its API calls a member's role and address its "place". A **witness** is a
-//! voter without data.
+//! - A **quarantined** replica has lost log entries that it may have acknowledged. The core's `is_lost` reports this.
+//! - An **uncounted** replica runs on a different data directory from the one that its group has recorded ([`super::rejoining`]).
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -28,7 +27,8 @@ pub(super) struct Rejoin {
     desired_member: Member,
     /// Callers that wait for the join.
     join_callers: Vec<(Member, JoinReply)>,
-    /// Callers that wait for the node to leave after it has rejoined. `Some` only for an uncounted replica.
+    /// Callers that wait for the node to leave after it has rejoined. This is `Some` for an uncounted replica, and `None` for a
+    /// quarantined one.
     leave_callers: Option<Vec<LeaveReply>>,
 }
 
@@ -47,7 +47,7 @@ impl Rejoin {
         self.leave_callers.as_ref().map(|_| &self.desired_member)
     }
 
-    /// Returns an error for each waiting caller, after the log has failed.
+    /// Returns an error response for each waiting caller. Called when a failure of the log has fenced (stopped) the shard for good.
     pub(super) fn fence(self, error: &LogError) -> impl Iterator<Item = Answer> {
         let join = |(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| Answer::Leave(reply, Err(LeaveError::Fenced(error.clone())));
@@ -63,6 +63,7 @@ impl<P, R> Replica<P, R> {
         let leave_callers = automatic_rejoin
             .as_ref()
             .map(|_| std::mem::take(&mut self.transitions().leave_callers));
+        // `wished_place` is the role and address that the replica is currently requesting.
         let desired_member = automatic_rejoin
             .or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
         let join_callers = std::mem::take(&mut self.transitions().join_callers);
@@ -75,14 +76,14 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the replica is still joining, and can be deleted without its group's consent. That excludes two cases:
     /// - It knows a leader. It is then already a member, so the group must remove it first.
-    /// - It is a witness that may already count towards a quorum.
+    /// - It is a witness (a voter without data) that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
         let may_count_in_quorum = self.is_witness && self.raft.is_counted();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
         is_allowed && !may_count_in_quorum && self.raft.leader().is_none()
     }
 
-    /// Returns an error if the remaining members would include no voter with data.
+    /// Returns an error if other members would remain, but none of them is a voter with data.
     fn leave_error(&self) -> Option<LeaveError> {
         let membership = self.raft.membership();
         let own_id = self.raft.node();
@@ -104,6 +105,7 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
+        // A replica that has diverged from its group cannot ask it for removal. It exports its data to a file, and is then deleted.
         if self.leave_through_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn);
@@ -167,6 +169,7 @@ impl<P, R> Replica<P, R> {
             return;
         };
         // The core sends only the last caller's request. Once that has succeeded, callers that want another role are refused.
+        // `has_place` tells whether the replica is now a member with the requested role and address.
         let last_request = transitions
             .join_callers
             .last()
@@ -239,7 +242,7 @@ impl<P, R> Shard<P, R> {
             existing.and_then(|r| r.raft.membership().members.get(&self.turn.config.node));
         match existing.map(|member| member.role) {
             Some(role) if role == own_member.role => {} // already a member in this role
-            // Not a member yet. Only a new replica needs free disk space.
+            // The node is not a member yet. Free disk space is required only if the replica has yet to be created.
             None if self.turn.log.has_room() || self.groups.contains_key(&group) => {}
             None => return Err(JoinError::DiskFull),
             Some(MemberRole::Learner) if own_member.role == MemberRole::Voter => {} // a promotion
@@ -259,7 +262,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        membership.drop_history_summary(); // drops the log history that another replica has attached
+        membership.drop_history_summary(); // the summary describes another replica's log
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,

@@ -1,7 +1,7 @@
-//! Claims, by which writers set disk space aside, and the account's table of them.
+//! Claims on disk space. A writer claims bytes before it writes them, so that concurrent writers cannot overfill the volume.
 //!
-//! The claim of a snapshot file is a *loan*. The account can *recall* a loan when space is short, and the file must then be
-//! deleted.
+//! The volume's [`Account`] grants the claims, and records them in its *ledger*. The claim of a snapshot file is revocable, and
+//! is called a *loan*. The account *recalls* (revokes) a loan when space is short, and the file must then be deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Measures the volume, and claims further bytes.
+    /// Measures the volume, and adds `bytes` to the claim. Fails if too little space is available at this priority.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
@@ -45,8 +45,8 @@ impl Claim {
         });
     }
 
-    /// Records that the file is complete, and releases the unused part of the claim. The bytes for installing the file stay
-    /// claimed.
+    /// Records that the file is complete, and releases the unused part of the claim. A loan keeps the bytes by which the state
+    /// machine's store grows when it installs the snapshot.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.change(self.id, |entry| {
             entry.unwritten_bytes = entry.loan.map_or(0, |loan| loan.growth_bytes);
@@ -72,6 +72,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut ledger = self.account.ledger.lock();
+        // The ledger keeps a weak pointer to each loan whose file is not started yet. Remove the group's pointer if it is dead.
         if let Some(loan) = ledger.claims.close(self.id).loan
             && (ledger.unstarted_loans.get(&loan.group)).is_some_and(|it| it.strong_count() == 0)
         {
@@ -87,6 +88,7 @@ pub(super) struct Entry {
     pub written_bytes: u64,
     /// Whether the file is complete.
     pub is_finished: bool,
+    /// The loan's details, if the claim is a loan.
     pub loan: Option<Loan>,
 }
 
@@ -102,14 +104,14 @@ pub(super) struct Totals {
     pub unwritten_bytes: u64,
     /// The written bytes of loans.
     pub lent_bytes: u64,
-    /// The number of large loans.
+    /// The number of large loans. A loan is large if it exceeded 1/32 of the volume's reserve of free space when it was granted.
     pub large_loans: u64,
     /// The total size of the other loans.
     pub small_loan_bytes: u64,
 }
 
 impl Totals {
-    /// Adds an entry to the totals or subtracts it, depending on `apply`.
+    /// Adds an entry to the totals or subtracts it. `apply` is the addition or the subtraction.
     fn update_with(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
         self.unwritten_bytes = apply(self.unwritten_bytes, entry.unwritten_bytes);
         let Some(loan) = entry.loan else {
@@ -141,6 +143,7 @@ impl Claims {
         self.entries.iter().map(|(id, entry)| (*id, entry))
     }
 
+    /// Records a new claim, and returns its id.
     pub fn open(&mut self, unwritten_bytes: u64, loan: Option<Loan>) -> u64 {
         let entry = Entry {
             unwritten_bytes,

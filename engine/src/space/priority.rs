@@ -1,8 +1,8 @@
 //! Measurements of a volume, and the order in which kinds of work are refused as it fills up.
 
-/// The reserve of a large volume: the free bytes that ordinary log entries must leave. Other priorities leave a multiple of it.
+/// The reserve of a large volume: the free bytes that ordinary log entries must leave. Other work leaves a multiple of it.
 pub const RESERVE_BYTES: u64 = 256 << 20;
-/// A smaller volume has smaller reserves, segments and thresholds, in proportion to its size.
+/// The size from which a volume counts as large. A smaller one has proportionally smaller reserves, segments and thresholds.
 const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 
 /// One measurement of a file system.
@@ -32,8 +32,8 @@ impl Volume {
         }
     }
 
-    /// Returns `setting`, which a small volume caps. The cap is `usual`, the value for a large volume, scaled down by
-    /// [`Self::scale`].
+    /// Caps a configured size so that it fits a small volume. The cap is `usual`, the default for a large volume, scaled down by
+    /// [`Self::scale`]. On a large volume, `setting` is returned unchanged.
     pub fn limit(self, setting: u64, usual: u64) -> u64 {
         if self.is_small() {
             setting.min(self.scale(usual))
@@ -59,27 +59,27 @@ impl Volume {
 /// A kind of work that needs disk space. As the volume fills up, the variants are refused from first to last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Spare log segments, and unused snapshot files.
+    /// Log segments that are kept for reuse, and unused snapshot files.
     Spare,
-    /// Entries and snapshots for lagging peers, a sole voter's snapshot, and exports.
+    /// Entries and snapshots that are kept for lagging peers, a sole voter's backup snapshot, and exports of a replica's data.
     Optional,
-    /// Clients' puts, imports, and the state of a new replica.
+    /// Clients' puts, snapshots that are imported as a new group, and the state of a new replica.
     Puts,
-    /// The entries of a group that can commit without this node. They give way to those of a group that cannot.
+    /// The entries of a group that can commit without this node. They are refused before those of a group that needs this node.
     SharedEntries,
-    /// The entries of any group.
+    /// Ordinary log entries. Their floor is exactly the reserve.
     Entries,
-    /// The entries of a group that cannot commit without this node. Such a group refuses puts, so its entries are deletions,
-    /// compactions, lease renewals and membership changes, and the entries that precede them.
+    /// Entries that may free space, in a group that cannot commit without this node. Such a group already refuses puts, so its
+    /// entries are deletions, compactions, lease renewals, membership changes, and the entries that precede them.
     Freeing,
-    /// The entries of the directory, which is the cluster's metadata group.
+    /// The entries of the group that holds the cluster's metadata.
     Control,
-    /// Writes for entries that are accepted already, and the store's merges.
+    /// Writes for entries that are accepted already, and the file merges of the state machine's store.
     Accepted,
 }
 
 impl Priority {
-    /// The free bytes that this work must leave.
+    /// Returns the floor: the free bytes that this work must leave on the volume.
     pub fn floor(self, reserve_bytes: u64) -> u64 {
         let sixteenths = match self {
             Self::Spare => 36,

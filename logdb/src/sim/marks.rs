@@ -32,7 +32,7 @@ impl LogObserver for Marks {
 }
 
 impl Marks {
-    /// Returns the shard and ticket of the appends that were reported as durable since the last call.
+    /// Returns the shard and the ticket (the shard's sequence number) of each append reported as durable since the last call.
     pub fn take_durable(&self) -> Vec<(u32, u64)> {
         std::mem::take(&mut self.durable.lock())
     }

@@ -20,12 +20,14 @@ const OWNER_TMP: &str = "OWNER.tmp";
 const MAGIC: u64 = u64::from_le_bytes(*b"MRSOWNER");
 const OWNER_BYTES: usize = 20;
 
-/// Checks that the directory belongs to `incarnation`, and adopts it if it has no owner. A directory without snapshots is adopted
-/// too, because an empty log gets a new incarnation at each start.
+/// Checks that the directory, whose files are `names`, belongs to `incarnation`.
+///
+/// `OWNER` is written if it is missing. It is overwritten if the directory has no complete snapshot, because an empty log gets a
+/// new incarnation at each start.
 pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Result<(), Error> {
-    let is_there = |wanted: &str| names.iter().any(|name| name == wanted);
-    let adopt = || {
-        let removed = if is_there(OWNER_TMP) {
+    let exists = |wanted: &str| names.iter().any(|name| name == wanted);
+    let write_owner = || {
+        let removed = if exists(OWNER_TMP) {
             disk.remove(OWNER_TMP)
         } else {
             Ok(())
@@ -33,8 +35,8 @@ pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Resu
         let written = removed.and_then(|()| write(disk, incarnation));
         written.map_err(Error::io("writing OWNER"))
     };
-    if !is_there(OWNER) {
-        return adopt();
+    if !exists(OWNER) {
+        return write_owner();
     }
     let damaged = || Error::IdentityDamaged { path: OWNER.into() };
     let read = || {
@@ -53,7 +55,7 @@ pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Resu
     }
     let mut files = names.iter().filter_map(|name| Name::from_file_name(name));
     if files.all(|file| matches!(file, Name::Temporary(..))) {
-        return adopt();
+        return write_owner();
     }
     Err(Error::OtherIncarnation {
         found,

@@ -9,6 +9,9 @@
 //!             the receiver was still busy at the stall timeout ───────────▶ Postponed
 //!             the file cannot be read, or arrived damaged ────────────────▶ Suspect
 //! ```
+//! The sender offers the file, and the receiver responds with the offset at which to resume. The *window* is the maximum number
+//! of unacknowledged chunks. `Suspect` means that the sender's file may be corrupt.
+//!
 //! The state machine performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
 //! time as `now`, measured from any fixed origin.
 //!
@@ -36,7 +39,9 @@ pub const MAX_RESTARTS: u32 = 3;
 
 /// A snapshot that is being sent.
 pub struct SendingSnapshot {
+    /// The transfer's identity: its group, receiver and snapshot index.
     travelling: Travelling,
+    /// The encoded `Offer` frame, which is sent first on each connection.
     offer: Bytes,
     file: Arc<dyn SnapshotFile>,
     limits: SnapshotLimits,
@@ -44,12 +49,13 @@ pub struct SendingSnapshot {
     /// The number of bytes that the receiver has acknowledged.
     acked: u64,
     /// One past the highest offset that has ever been sent.
-    highest: u64,
+    sent_end: u64,
+    /// How often the receiver has lost acknowledged bytes.
     restarts: u32,
     resent_chunks: u64,
     /// When the last acknowledgement arrived, or when the transfer began.
     last_progress: Duration,
-    /// When the receiver last sent a frame. This is set only while it verifies the complete file.
+    /// When the last frame arrived from the receiver. This is `Some` only while the receiver verifies the complete file.
     verifying_heard_at: Option<Duration>,
     /// Whether the receiver's last response was `Busy`.
     is_receiver_busy: bool,
@@ -144,7 +150,7 @@ impl SendingSnapshot {
             },
             phase: Phase::Down,
             acked: 0,
-            highest: 0,
+            sent_end: 0,
             restarts: 0,
             resent_chunks: 0,
             last_progress: now,
@@ -172,8 +178,8 @@ impl SendingSnapshot {
         self.phase = Phase::Down;
     }
 
-    /// Returns the read for the next chunk, if the window allows one. Repeated calls return the same chunk until it is passed to
-    /// [`SendingSnapshot::leave`].
+    /// Returns the read for the next chunk, if the window allows one. Repeated calls return the same chunk until
+    /// [`SendingSnapshot::leave`] marks it as sent.
     pub fn next_chunk(&self) -> Option<ChunkRead> {
         let Phase::Sending { next } = self.phase else {
             return None;
@@ -202,8 +208,8 @@ impl SendingSnapshot {
             return None;
         }
         *next += chunk.bytes as u64;
-        self.resent_chunks += u64::from(chunk.offset < self.highest);
-        self.highest = self.highest.max(*next);
+        self.resent_chunks += u64::from(chunk.offset < self.sent_end);
+        self.sent_end = self.sent_end.max(*next);
         self.start();
         Some(chunk.frame)
     }
@@ -220,7 +226,7 @@ impl SendingSnapshot {
         }
     }
 
-    /// Ends the transfer because the file could not be read. A retry would fail in the same way.
+    /// Ends the transfer as `Suspect`, because the file could not be read. A retry would fail in the same way.
     pub fn on_unreadable(&mut self, error: &io::Error) {
         let Travelling { group, to, index } = self.travelling;
         tracing::warn!(%group, %to, %index, %error, "cannot read a snapshot to send it");
@@ -230,7 +236,7 @@ impl SendingSnapshot {
     /// Handles a frame from the receiver.
     ///
     /// # Errors
-    /// The connection counts as broken. The transfer may resume on a new one.
+    /// The frame violates the protocol, or the receiver is busy. The caller must drop the connection, and may resume on a new one.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
         if self.ended {
             return Ok(());
@@ -241,14 +247,15 @@ impl SendingSnapshot {
         if frame != Frame::Alive {
             self.is_receiver_busy = frame == Frame::Refuse(Refusal::Busy);
         }
-        let result = self.on_open_frame(frame, now);
+        let result = self.dispatch_frame(frame, now);
         if result.is_err() {
             self.phase = Phase::Down;
         }
         result
     }
 
-    fn on_open_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
+    /// Handles a frame while the transfer has not ended.
+    fn dispatch_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
         match (frame, self.phase) {
             (Frame::Alive, _) => Ok(()),
             (Frame::Resume { offset }, Phase::Offered) => self.on_resume(offset, now),
@@ -261,6 +268,7 @@ impl SendingSnapshot {
                 self.on_acked(offset, now);
                 Ok(())
             }
+            // The receiver already has the file.
             (Frame::Done, Phase::Offered) => {
                 self.complete();
                 Ok(())
@@ -365,7 +373,7 @@ impl SendingSnapshot {
         self.file.bytes()
     }
 
-    /// Takes the events since the last call, for the observer.
+    /// Takes the events since the last call. The caller reports them to the engine.
     pub fn take_events(&mut self) -> Vec<SnapshotSending> {
         std::mem::take(&mut self.events)
     }

@@ -10,6 +10,8 @@
 //! period, even while its disk is busy. A sender that receives nothing within the silence timeout reconnects. Snapshots share no
 //! socket and no queue with Raft messages.
 //!
+//! The receiver stores an incomplete snapshot in a *partial file*, so that a transfer can resume after a reconnect.
+//!
 //! Invariants:
 //! - Each send reports exactly one final event, even if it is refused at once or the transport shuts down.
 //! - Transfers read and write files on blocking threads, never on the async runtime's workers.
@@ -50,6 +52,7 @@ pub struct Snapshots {
     shared: Arc<Shared>,
     sends: Arc<Sends>,
     receiver: Arc<Receiver>,
+    /// The slots for incoming connections that may transfer a file.
     served: Slots,
     /// The slots for connections that only get a `Busy` response. Any further connection is closed at once.
     postponed: Slots,
@@ -72,11 +75,12 @@ impl Shared {
 }
 
 impl Snapshots {
-    /// Creates the snapshot service. It sends nothing until [`Snapshots::work`] is polled.
+    /// Creates the snapshot service. It sends nothing until the future of [`Snapshots::work`] runs.
     pub fn new(common: Arc<Common>, store: Arc<dyn SnapshotStore>, runtime: Handle) -> Self {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
         let max_partials = limits.parallel_receives;
+        // The first limit is for all connections, and the second for those of one peer.
         let slots = || {
             Slots::new(
                 CONNECTIONS_PER_PARTIAL * max_partials,
@@ -103,7 +107,7 @@ impl Snapshots {
         self.sends.send(envelope, link);
     }
 
-    /// See [`crate::TcpTransport::transfers`].
+    /// Returns the acknowledged bytes and the total bytes of each active outgoing transfer.
     pub fn transfers(&self) -> BTreeMap<Travelling, (u64, u64)> {
         self.shared.progress.lock().clone()
     }
@@ -113,6 +117,7 @@ impl Snapshots {
         tokio::join!(self.sends.work(), self.expire_forever());
     }
 
+    /// Periodically deletes the partial files that have not grown for `partial_retention`.
     async fn expire_forever(&self) {
         let period = self.shared.common.config.snapshots.partial_retention / 30;
         let mut timer = tokio::time::interval(period.max(Duration::from_millis(1)));
@@ -126,7 +131,7 @@ impl Snapshots {
         }
     }
 
-    /// Serves an incoming snapshot connection until it ends.
+    /// Serves an incoming snapshot connection until it ends. `incarnation` is the id of the sender's data directory.
     pub async fn receive(&self, stream: Stream, (node, incarnation): (NodeId, u64)) {
         let ends = Ends {
             from: node,
@@ -154,7 +159,7 @@ impl Snapshots {
     }
 }
 
-/// Reads the next frame, which must arrive completely in the time `within`.
+/// Reads the next frame. Fails with `Error::Silent` if the whole frame does not arrive before the timeout `within`.
 async fn next_frame(
     shared: &Shared,
     reader: &mut Reader,

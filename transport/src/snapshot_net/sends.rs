@@ -1,4 +1,7 @@
-//! Schedules a node's outgoing snapshots, and reports the start and the outcome of each one to the transport's observer.
+//! Schedules a node's outgoing snapshots, and reports the start and the outcome of each send to the engine (the *observer*).
+//!
+//! A send waits in a queue until one of a limited number of *slots* is free. `Travelling` identifies a send by its group, its
+//! receiver and its snapshot index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use crate::snapshot::rate::RateLimit;
 pub struct Sends {
     shared: Arc<Shared>,
     runtime: Handle,
-    open: Mutex<Open>,
+    open: Mutex<OpenSends>,
     queue: Mutex<WaitQueue<Job>>,
     /// Wakes the scheduler when a job is queued or a slot is freed.
     queue_changed: Notify,
@@ -34,8 +37,10 @@ pub struct Sends {
     unreachable: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
+/// The sends that are queued or running. A group has at most one for each peer.
 #[derive(Default)]
-struct Open {
+struct OpenSends {
+    /// Whether the transport has shut down, so that no further send is registered.
     closed: bool,
     reports: BTreeMap<(NodeId, GroupId), Arc<Report>>,
 }
@@ -45,6 +50,7 @@ pub struct Job {
     pub envelope: Envelope,
     pub link: Arc<Link>,
     pub reporter: Reporter,
+    /// When the job was queued.
     queued: Duration,
 }
 
@@ -65,15 +71,17 @@ struct Report {
 }
 
 impl Report {
+    /// Passes an event to the observer and updates the metrics. A repeated start and any event after the outcome are ignored.
     fn notify(&self, sending: SnapshotSending) {
         let mut last_event = self.last_event.lock();
         let label = label(self.travelling.to);
-        let ended = match (*last_event, sending) {
+        let outcome_counter = match (*last_event, sending) {
             (None, SnapshotSending::Started) => None,
             (None | Some(SnapshotSending::Started), SnapshotSending::Completed) => {
                 Some(&self.metrics.sends_completed)
             }
             (
+                // `Suspect` is an abort after which the snapshot file may be corrupt.
                 None | Some(SnapshotSending::Started),
                 SnapshotSending::Aborted | SnapshotSending::Suspect,
             ) => Some(&self.metrics.sends_aborted),
@@ -83,7 +91,7 @@ impl Report {
             (Some(_), _) => return,
         };
         *last_event = Some(sending);
-        if let Some(counter) = ended {
+        if let Some(counter) = outcome_counter {
             counter.get_or_create(&label).inc();
             self.metrics.sends_open.get_or_create(&label).dec();
         }
@@ -141,8 +149,8 @@ impl Sends {
 
     /// Queues a send. It is aborted if the peer has no address, and postponed if the peer's queue is full.
     ///
-    /// A send is also postponed while the same group has another send to the same peer. The receiver has one slot for both, and
-    /// the two transfers would evict each other forever.
+    /// A send is also postponed while the same group has another send to the same peer. The receiver keeps only one transfer for
+    /// that group and sender, so the two would evict each other forever.
     pub fn send(self: &Arc<Self>, envelope: Envelope, link: Option<Arc<Link>>) {
         let Message::InstallSnapshot { snapshot } = &envelope.message else {
             panic!("send_snapshot is for InstallSnapshot alone");
@@ -222,7 +230,7 @@ impl Sends {
             };
             let slot = SendSlot(Arc::clone(self), job.envelope.to);
             if self.was_unreachable_since(&job) {
-                continue;
+                continue; // dropping the job reports `Aborted`
             }
             let (shared, rate) = (Arc::clone(&self.shared), Arc::clone(&self.rate));
             running.spawn(async move {
@@ -232,6 +240,7 @@ impl Sends {
         }
     }
 
+    /// Whether another send has found the job's peer unreachable since the job was queued.
     fn was_unreachable_since(&self, job: &Job) -> bool {
         let aborted_at = self.unreachable.lock().get(&job.envelope.to).copied();
         aborted_at.is_some_and(|aborted_at| job.queued < aborted_at)
