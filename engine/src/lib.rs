@@ -1,4 +1,5 @@
-//! The engine of multiraft: a Raft core, an event loop that drives many groups, and the host that runs those loops on threads.
+//! The engine of multiraft: a Raft core, an event loop (a *shard*) that drives many groups, and the host that runs shards on
+//! threads.
 //!
 //! ```text
 //! Host::propose ─▶ inbox ─▶ Shard::turn ─▶ write (Log) ─▶ send (Transport) ─▶ apply (StateMachine)

@@ -1,19 +1,15 @@
 //! A shard: the single-threaded event loop that drives some of a node's Raft groups.
 //!
-//! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and returns the work that
-//! they cause, in order: write, send, apply, respond. The caller does that work. It is a thread of the host in production, and
-//! the test itself otherwise. A shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
-//! memory are read by another thread (see [`Fetch`]).
+//! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and passes them to each
+//! replica's **core**, the Raft state machine [`Group`]. It returns the resulting work, in order: write, send, apply, respond.
+//! The caller does that work. The caller is a thread of the host in production, and the test itself otherwise. A shard never reads
+//! a clock, blocks, or uses a file or a socket. Even log entries that are not in memory are read by another thread ([`Fetch`]).
 //!
-//! | Term | Meaning |
-//! |---|---|
-//! | Core | The Raft state machine of one replica, [`Group`] |
-//! | Apply stage | The [worker](crate::apply) that applies committed entries to the state machine |
-//! | Batch, ticket | The log writes of one turn, and the sequence number of that batch |
-//! | Description | The [metadata](Description) that the log stores for a replica, such as its membership |
-//! | Fenced | The state of a shard after its log or state machine has failed. It then serves nothing. |
-//! | Quarantine | The state of a replica that may have lost a vote or an acknowledged entry. It must rejoin its group. |
-//! | Witness | A voter that stores entry headers, but no payloads and no state |
+//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. A batch holds entries, votes and
+//! **descriptions**: the [metadata](Description) of a replica, such as its membership. Messages that depend on a batch wait until
+//! the log reports its ticket as durable. Committed entries go to the [apply stage](crate::apply), which runs the state machine.
+//!
+//! If the log or the state machine fails, the shard is **fenced**: it stops for good, and fails all requests.
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
@@ -91,7 +87,7 @@ use crate::types::{GroupId, HardState, Index, NodeId};
 pub struct Loaded {
     /// The replica's metadata.
     pub description: Description,
-    /// The state machine's applied index. A witness has no state machine, and uses the start of its log.
+    /// The state machine's applied index. A witness (a voter without data) has no state machine, and uses the start of its log.
     pub applied: Index,
     /// The newest snapshot that matches the log.
     pub newest: Option<Snapshot>,
@@ -213,7 +209,8 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A quarantined replica asks to rejoin. `Input::Wish` sets the desired membership of this node.
+            // A quarantined replica may have lost votes or entries, so it must leave its group and join again.
+            // `Input::Wish` tells the core which membership to request for this node.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -257,6 +254,7 @@ impl<P, R> Shard<P, R> {
         let is_state_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
+        // The description records a rejoin that the restart has interrupted.
         if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
             replica.resume_rejoin(turn, desired_member);
         }
@@ -314,7 +312,7 @@ impl<P, R> Shard<P, R> {
         })
     }
 
-    /// Connects the shard to the node's control plane, through the state that they share.
+    /// Sets the state that the shard shares with the node's control plane.
     #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
         self.turn.supervision = supervision;
@@ -329,6 +327,7 @@ impl<P, R> Shard<P, R> {
 
     /// Handles one input. [`ShardInput`] documents each kind.
     fn on_input(&mut self, input: ShardInput<P, R>) {
+        // Most inputs are queued per group. Any other input must not overtake them, so the queue runs first.
         if !input.uses_run_queue() {
             self.run_steps();
         }
@@ -396,6 +395,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::Relieve(to, target_permille) => {
                 self.move_group_by_load(to, target_permille);
             }
+            // The node is handing its leaderships over, and must not ask for them back.
             ShardInput::GiveWay => self.turn.leadership_requests.is_suspended = true,
             ShardInput::LeadAgain => self.resume_leadership_requests(),
             ShardInput::Compact(group, index) => {
@@ -416,6 +416,7 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
+        // Leader balancing may again give away the leaderships that this node took over from `node`.
         turn.spread.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -430,6 +431,7 @@ impl<P, R> Shard<P, R> {
         for (group, index, error) in halted {
             match self.groups.get_mut(&group) {
                 Some(replica) => replica.on_halted(&mut self.turn, index, error),
+                // The group is not on this shard, so no replica will repair its state and end the halt.
                 None => self.turn.out.apply.push(ApplyTask::Resume(group)),
             }
         }
@@ -512,12 +514,14 @@ impl<P, R> Shard<P, R> {
         }
         let mut writes = Writes::new(writes);
         for group in std::mem::take(&mut self.turn.dirty) {
+            // A visit has no input. It only collects the replica's effects.
             self.queue.push(group, Step::Visit);
         }
         let mut in_flight = std::mem::take(&mut self.in_flight);
         self.run_queue(|replica, turn| {
             if turn.fenced.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
+                // A replica normally polls for its write. It joins the batch's notification list once other work waits for it.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
@@ -531,6 +535,7 @@ impl<P, R> Shard<P, R> {
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
+            // The node tracks whether several groups compete for the log.
             self.turn.supervision.writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;

@@ -6,7 +6,7 @@
 use std::error::Error;
 use std::io::{self, ErrorKind};
 
-/// `ENFILE` and `EMFILE`, which have no [`ErrorKind`].
+/// The error codes `ENFILE` and `EMFILE` (too many open files), which have no [`ErrorKind`].
 const NO_DESCRIPTOR: [i32; 2] = [23, 24];
 
 /// Whether an error, or one of its causes, is such a shortage. A failed sync must not be retried even then.
@@ -35,6 +35,7 @@ pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
 fn a_shortage_is_recognized_inside_other_errors() {
     use crate::snapshot::SnapshotError;
 
+    // The codes are ENOMEM, ENFILE, EMFILE, EIO and ENOSPC.
     for (code, is_expected) in [(12, true), (23, true), (24, true), (5, false), (28, false)] {
         let error = || io::Error::from_raw_os_error(code);
         let with_path = io::Error::new(error().kind(), format!("{} at path", error()));

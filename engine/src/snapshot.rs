@@ -1,11 +1,11 @@
 //! Snapshots: the state of one group at some log index, which replaces the log up to that index (Raft §7).
 //!
-//! ```text
-//! no file   the state machine is durable ─ StateMachine::flush ─▶ compact the log
-//! create    apply stage ─ StateMachine::snapshot ─▶ view ─ SnapshotStore::save ─▶ file ─▶ compact the log
-//! send      leader's core ─ InstallSnapshot ─▶ Transport::send_snapshot ─▶ the peer's store ─▶ its core
-//! install   the log durably restarts after the snapshot ─▶ SnapshotStore::load ─▶ StateMachine::restore
-//! ```
+//! - **Create.** The state machine returns a point-in-time view, and [`SnapshotStore::save`] writes it to a file. The log is then
+//!   compacted. A state machine that stores its own state only needs a flush, and no file.
+//! - **Send.** The leader's transport copies the file into the peer's store, and then delivers `InstallSnapshot` to the peer.
+//! - **Install.** The peer *restarts* its log: it durably replaces the log by an empty one that begins after the snapshot. Its
+//!   state machine then restores the file.
+//!
 //! Three rules make this safe against crashes:
 //! - A file is complete and durable under its final name before it is announced.
 //! - The log is compacted only up to such a file, or up to the state that the state machine has made durable itself.
@@ -109,7 +109,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
     /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes.
     ///
-    /// With `None`, the deletion is durable, and the group's snapshots that are still being written or received are never listed.
+    /// With `None`, the deletion is durable. It also covers the snapshots that are still being written or received: the store
+    /// will never list them.
     ///
     /// # Errors
     /// Returns the disk's I/O error.
@@ -143,7 +144,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
         checksum: u32,
     ) -> Result<Box<dyn IncomingSnapshot>, SnapshotError>;
 
-    /// Returns the free-space account in which shards reserve space for their snapshot files. The account's owner measures the
+    /// Returns the tracker of the volume's free space, in which space for snapshot files is reserved. Its owner must measure the
     /// volume several times a second.
     #[doc(hidden)]
     fn account(&self) -> Option<Arc<Account>> {
@@ -211,12 +212,12 @@ pub struct Travelling {
     pub index: Index,
 }
 
-/// Snapshot work that may take long, and therefore runs outside the shards' loops and the apply stage.
+/// Snapshot work that may take long. It runs on other threads than those that drive Raft and apply entries.
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// Replaces `Save` for a state machine that stores its own state. Flushes the state, which must then be durable up to the first
-    /// index. Then deletes the snapshots before the second index. If the first index is zero, nothing is flushed.
+    /// `Keep(group, index, keep_from)` replaces `Save` for a state machine that stores its own state. It flushes the state, which
+    /// must then be durable up to `index`, and deletes the snapshots before `keep_from`. If `index` is zero, nothing is flushed.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
@@ -266,7 +267,7 @@ pub enum SnapshotDone {
     Unsound(GroupError),
     /// The state machine could not restore the snapshot at this index, although its file may be intact.
     NotTaken(Index, GroupError),
-    /// The verification found no corruption.
+    /// The verification found no corruption, or an I/O error prevented it.
     Verified,
     /// The snapshot at this index is missing or corrupt, so a new one must be taken.
     Unusable(Index),
@@ -379,7 +380,7 @@ pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
     log_bytes >= state_bytes.saturating_sub(CHEAP_BYTES) / 4
 }
 
-/// How often a restore is retried after it found the disk full. The state machine waits for free space in each attempt.
+/// The maximum number of retries of a restore that finds the disk full. The state machine waits for free space in each attempt.
 const MAX_RESTORE_RETRIES: u32 = 10;
 
 /// Restores a group's state from a snapshot. Returns false if the snapshot's file is unusable. The snapshot at index zero has no

@@ -1,12 +1,14 @@
-//! Accounts for the free space of a disk volume. The log, the store (the state machine's files), snapshot files, imports and
-//! exports all consult the account before they write. "Room" in a name means free space.
+//! Tracks the free space of a disk volume, so that less important writes are refused before the disk is full.
+//!
+//! All writers consult one [`Account`]: the log, the *store* (the state machine's files), and the writers of snapshots, imports and
+//! exports. "Room" in a name means free space.
 //!
 //! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities. The
 //! floors are multiples of one amount, the *reserve*. A writer sets its bytes aside with a [`Claim`], so that two writers do not
 //! count on the same free space.
 //!
-//! The claim of a snapshot file is a *loan* (`loans.rs`). Its bytes still count as free for puts (clients' writes) and log entries,
-//! so a temporary file does not cause them to be refused.
+//! The claim for a snapshot file is called a *loan*, because the account can demand the file's deletion (`loans.rs`). Lent bytes
+//! therefore still count as free for puts (clients' writes) and log entries, and a temporary file does not block those writes.
 //!
 //! The account has no clock, and does I/O only through the probe that it is given. `docs/operations/resources.md` explains the
 //! figures.
@@ -58,7 +60,7 @@ pub struct Account {
     full_reserve_bytes: u64,
     /// Never locked during I/O.
     ledger: Mutex<Ledger>,
-    /// The reserve as of the last measurement. Requests read this field and the next one without a lock.
+    /// The reserve as of the last measurement. It is atomic, like `balance_bytes`, so that client requests need no lock.
     reserve_bytes: AtomicU64,
     /// The free bytes available to puts and log entries, as of the last measurement. Loans count as free.
     balance_bytes: AtomicU64,
@@ -165,12 +167,12 @@ impl Account {
     }
 
     /// Sets the groups that cannot commit without this node, because each of their quorums includes a voter with a full disk. Their
-    /// entries get [`Priority::Freeing`].
+    /// entries may use the reserve, with [`Priority::Freeing`].
     pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;
     }
 
-    /// Whether the group is among those of [`Self::set_needed`].
+    /// Whether the group cannot commit without this node, as set by [`Self::set_needed`].
     pub fn is_needed_by(&self, group: GroupId) -> bool {
         self.ledger.lock().dependent_groups.contains(&group)
     }
@@ -196,7 +198,7 @@ impl Account {
             .saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that count as free for this priority. Unwritten claims are subtracted only for optional work.
+    /// Returns the bytes that count as free for this priority. More important work subtracts fewer of the pending writes.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
@@ -235,9 +237,10 @@ impl Account {
         free_bytes.saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that the store may write in total while it rewrites files, before it deletes the old ones. This is half of
-    /// the space available to puts. On a nearly full volume it is a third of the free space, up to the floor of
-    /// [`Priority::Freeing`].
+    /// Returns the bytes that the store may write while it compacts its files, before it deletes the old ones.
+    ///
+    /// The limit is half of the space available to puts. A nearly full volume must still compact, so the limit is never below a
+    /// third of the free space or the floor of [`Priority::Freeing`], whichever is smaller.
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
         let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
@@ -245,8 +248,8 @@ impl Account {
         (above_reserve / 2).max(within_reserve)
     }
 
-    /// Whether spare log segments and unused files should be deleted: free space is low, or a claim was refused since the caller's
-    /// previous call. `refusals` holds the number of refusals at that call, and is updated.
+    /// Whether the caller should delete its spare files, such as unused log segments. It should if free space is low, or if a
+    /// claim was refused since its previous call. `refusals` holds the number of refusals at that call, and is updated.
     pub fn wants_spares(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;
         std::mem::replace(refusals, current_refusals) != current_refusals

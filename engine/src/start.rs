@@ -37,6 +37,7 @@ impl<M: StateMachine> Start<'_, M> {
             // Each shard gets its own sequence of random numbers.
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = self.machine.keeps_state();
+            // Two closures below need the state machine. `is_upkeep` recognizes its internal commands, which hold no client data.
             let machine = Arc::clone(self.machine);
             let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
@@ -49,7 +50,7 @@ impl<M: StateMachine> Start<'_, M> {
         for shard in &mut shards {
             shard.supervise(Arc::clone(supervision));
         }
-        // Let the shards share their counts of leaderships.
+        // Leaders are balanced per node, so the shards share their counts of leaderships.
         Shard::form_node(&mut shards);
         shards
     }
@@ -93,13 +94,16 @@ impl<M: StateMachine> Start<'_, M> {
 
 /// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent.
 ///
+/// The `description` is the replica's metadata in the log. Installing a snapshot takes two steps: the log is reset to the
+/// snapshot's index, and then the state machine restores the file.
+///
 /// - A state that ends before the log begins is restored from a snapshot. This happens after a crash before the state's last
-///   flush, or between the log's restart and the restore of a received snapshot.
+///   flush, or between those two steps.
 /// - If that snapshot is corrupt, the replica starts anyway, and the leader sends it another one.
 /// - A corrupt state is restored from the replica's own snapshot, or emptied if the log still has all entries.
 /// - The state may include a snapshot whose membership is newer than the one in the log's description. That membership is
 ///   adopted, because the configuration changes that the snapshot covers are not applied again.
-/// - Snapshots that do not match the log, because of a crash before the log's restart, are deleted.
+/// - Snapshots that do not match the log, because of a crash before the log's reset, are deleted.
 ///
 /// # Errors
 /// Fails if the state is ahead of the log, or if the state machine as a whole has failed.
@@ -111,8 +115,8 @@ pub fn load<M: StateMachine>(
 ) -> Result<Loaded, StartError> {
     let has_log = !stored.terms.is_empty() || stored.compacted.0 > Index::ZERO;
     if description.standing == Standing::Lost && !has_log {
-        // The state and snapshots of a quarantined replica are kept until the group continues without that replica, because they
-        // may be the only remaining copy.
+        // The replica has lost its log, and must rejoin its group. Its state and snapshots are kept until the group continues
+        // without it, because they may be the only remaining copy.
         return Ok(Loaded {
             description,
             applied: Index::ZERO,
@@ -123,7 +127,7 @@ pub fn load<M: StateMachine>(
     }
     let group = stored.group;
     let compacted_index = stored.compacted.0;
-    // A witness stores no state, so there is nothing to reconcile.
+    // A witness is a voter without data, so there is no state to reconcile.
     if description.is_witness {
         return Ok(Loaded {
             description,
@@ -137,6 +141,7 @@ pub fn load<M: StateMachine>(
         tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
     let is_damaged = stored_applied.is_none();
     let mut applied = stored_applied.unwrap_or_default();
+    // Each run in `terms` is `(first index, last index, term)`.
     let last = stored.terms.last().map_or(compacted_index, |run| run.1);
     if applied > last {
         return Err(StartError::StateAhead {
@@ -223,6 +228,7 @@ fn tolerate_group_error<T, E: std::error::Error>(
 /// Returns the snapshots whose index and term match the log, in ascending index order, and deletes the others.
 fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
     let group = stored.group;
+    // `compacted` is the `(index, term)` of the last compacted entry. A run is `(first index, last index, term)`.
     let term = |index: Index| -> Option<Term> {
         let in_run = |run: &&(Index, Index, Term)| run.0 <= index && index <= run.1;
         let entry = stored.terms.iter().find(in_run).map(|run| run.2);

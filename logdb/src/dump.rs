@@ -29,6 +29,7 @@ impl StoppedLog {
         let disk = FsDisk::new(dir, Access::ReadOnly);
         let mut scan = scanner(&disk, incarnation).scan()?;
         let lock = Arc::new(lock);
+        // The table reads segments through memory maps. Returned blocks may outlive `self`, so each map keeps the lock alive.
         scan.table.read_from(Arc::new(disk));
         scan.table.guard_maps(Arc::<DirectoryLock>::clone(&lock));
         Ok(Self {

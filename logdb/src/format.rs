@@ -1,5 +1,8 @@
 //! The on-disk format of a segment. No other module encodes or decodes it.
 //!
+//! A *segment* is one file of the log, and a *batch* is one write to it. A batch has a [`Header`], then the *bodies*, which are
+//! blocks of Raft entries, and then the *items*. Each [`Item`] is one change of one group, and may refer to a body.
+//!
 //! ```text
 //! segment: | batch | batch | … | zeros, or a dead batch of an earlier use of the file |
 //! batch, from a 4 KiB page boundary to the next, little endian:
@@ -9,11 +12,11 @@
 //! | bodies: entry blocks, as their leader encoded them or compressed | items | zeros to the page's end |
 //! item: | u8 kind | u32 group | fields of the kind |
 //! ```
-//! - Both checksums are seeded with the log's incarnation (the directory's random id) and the segment's id. Each reuse of a file
-//!   gets a higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can
-//!   imitate a batch.
-//! - The header has a checksum of its own. Its lengths are therefore verified before use, and its statements about earlier
-//!   batches hold even if the rest of its batch is corrupt.
+//! - Both checksums are seeded with the log's random id (its *incarnation*) and the segment's id. Each reuse of a file gets a
+//!   higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can imitate
+//!   a batch.
+//! - The header has a checksum of its own. Its lengths are therefore verified before use. Its record of which earlier batches
+//!   were synced is reliable even if the rest of its batch is corrupt.
 //! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation
 //!   has removed all other evidence of the lost batches.
 //! - The batch checksum covers the header and the items. A block's item repeats the block's own checksum, so the bodies are
@@ -21,7 +24,6 @@
 //! - The bodies precede the items, so a block's offset is known while the batch still grows.
 //! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
 //!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
-//!   (`docs/benchmarks/service.md#written-bytes`).
 //! - With LZ4 enabled, a body is stored compressed if that is shorter. Its item then has both the
 //!   stored and the original length, and the block's checksum still covers the uncompressed bytes.
 #![cfg_attr(
@@ -105,8 +107,8 @@ impl Header {
             segment,
             ..generation
         };
-        let is_elsewhere = segment != generation.segment;
-        is_elsewhere.then(|| Self::decode(bytes, claimed)).flatten()
+        let is_misplaced = segment != generation.segment;
+        is_misplaced.then(|| Self::decode(bytes, claimed)).flatten()
     }
 
     /// Decodes and verifies the header at the start of `bytes`. Returns `None` unless it is a valid header of this generation.
@@ -237,11 +239,12 @@ pub(crate) enum Item {
     Moved(BlockItem),
 }
 
-/// A group's *small state*: everything except its entries.
+/// All of a group's state except its entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) meta: Box<[u8]>,
     pub(crate) hard_state: HardState,
+    /// The index and term of the last compacted entry.
     pub(crate) compacted: (Index, Term),
 }
 
@@ -393,20 +396,22 @@ impl Fields<'_> {
         })
     }
 
+    /// Decodes the item of an uncompressed block.
     fn block(&mut self) -> Option<BlockItem> {
-        let block = self.any_block()?;
+        let block = self.common_block_fields()?;
         (block.bytes as usize > BLOCK_HEADER_BYTES).then_some(block)
     }
 
     fn compressed_block(&mut self) -> Option<BlockItem> {
-        let mut block = self.any_block()?;
+        let mut block = self.common_block_fields()?;
         block.block_bytes = self.u32()?;
         let is_block =
             (BLOCK_HEADER_BYTES + 1..=MAX_BLOCK_BYTES).contains(&(block.block_bytes as usize));
         (is_block && block.is_compressed()).then_some(block)
     }
 
-    fn any_block(&mut self) -> Option<BlockItem> {
+    /// Decodes the fields that the items of compressed and uncompressed blocks share.
+    fn common_block_fields(&mut self) -> Option<BlockItem> {
         let (first, last, term) = (Index(self.u64()?), Index(self.u64()?), Term(self.u64()?));
         let bytes = self.u32()?;
         let block = BlockItem {
@@ -515,6 +520,7 @@ fn groups_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<GroupId> {
     groups
 }
 
+/// Decodes a batch's items, and computes the offset of each block. Returns `None` if they do not match the header's lengths.
 pub(crate) fn decode_records(items: &[u8], header: &Header) -> Option<Vec<Record>> {
     let mut fields = Fields(items);
     let mut records = Vec::new(); // not preallocated, because the count is untrusted
@@ -538,6 +544,7 @@ pub(crate) fn decode_records(items: &[u8], header: &Header) -> Option<Vec<Record
     (fields.0.is_empty() && body_end == header.bodies_bytes).then_some(records)
 }
 
+/// Whether the record's block, if it has one, has a valid checksum and matches its item.
 fn is_body_intact(record: &Record, batch: &Bytes) -> bool {
     let Some(item) = record.item.block() else {
         return true;

@@ -1,15 +1,18 @@
 //! The in-memory index, which locates each group's current state and entries in the log.
 //!
-//! Appends and recovery apply the same items in the same order, so recovery rebuilds the index that the appends had
-//! built. An item is *live* until a later item supersedes it. A parameter `superseded_by` is the sequence number of
-//! that later item's batch.
+//! The log is a sequence of numbered *batches* in segment files. A batch holds *items*, each of which is one change of one group.
+//! An item appends a block of entries, or sets part of the group's *small state*: its metadata, hard state and compaction point.
+//! Recovery applies the same items in the same order as the original writes, and thus rebuilds the same index.
+//!
+//! An item is *live* until a later item supersedes it, and is then *dead*. The index counts the live bytes of each segment, so that
+//! a segment without any can be reused. A parameter `superseded_by` is the sequence number of the later item's batch.
 //!
 //! Invariants, checked by [`Index::check_gapless`] after recovery:
-//! - A group's spans are in index order without gaps, starting after the last compacted entry.
+//! - A group's [`Span`]s (ranges of entries) are in index order without gaps, starting after the last compacted entry.
 //! - Each live item is counted exactly once in the live bytes of its segment.
 //!
-//! During recovery spans may have gaps for a while: the segment of older entries may be recycled
-//! already, and the items that moved them come later in the log.
+//! During recovery, the spans may have temporary gaps. Old entries are copied forward before their segment is reused, so they can
+//! appear later in the log than newer entries.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -25,7 +28,7 @@ use crate::segment::SegmentTable;
 
 /// The bytes that each item adds to the live bytes, in addition to its payload.
 const ITEM_BYTES: u64 = 32;
-/// Up to this many spans a group keeps no spare capacity: most groups are idle and have few.
+/// The span list grows one slot at a time up to this length. That saves memory, because most groups are idle and have few spans.
 const FEW_SPANS: usize = 4;
 
 /// Where a block is stored.
@@ -51,8 +54,8 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// The batch that holds a group's live description, hard state or compaction point, if any. The value is the sequence number
-/// plus one, so that the option fits into a word.
+/// The batch that holds one part of a group's small state, if any. The value is the sequence number plus one, so that the option
+/// fits into a word.
 #[derive(Debug, Clone, Copy, Default)]
 struct LiveItem(Option<NonZeroU64>);
 
@@ -68,7 +71,7 @@ impl LiveItem {
         }
     }
 
-    /// An item of batch `sequence` replaces the item, which has the same size.
+    /// Records that batch `sequence` supersedes the item with a new one of the same size.
     fn replace(&mut self, bytes: u64, sequence: u64, table: &mut SegmentTable) {
         self.release(bytes, sequence, table);
         table.add_live(sequence, bytes);
@@ -86,10 +89,10 @@ pub(crate) struct Group {
     spans: VecDeque<Span>,
     /// The total live bytes of the spans.
     entry_bytes: u64,
-    /// The newest batch that holds a dead block of the group.
-    died_in: u64,
+    /// The newest batch that holds a dead block of the group, or 0 if there is none.
+    newest_dead_batch: u64,
     /// The last compacted entry whose whole block is dead.
-    dead_to: LogIndex,
+    last_dead_entry: LogIndex,
 }
 
 impl Group {
@@ -132,7 +135,7 @@ impl Group {
         }
     }
 
-    /// Returns whether the description, the hard state or the compaction point is stored in a batch up to `sequence`.
+    /// Returns whether part of the small state is in a batch up to `sequence`. It must be copied before those batches are freed.
     pub(crate) fn has_small_state_through(&self, sequence: u64) -> bool {
         let items = [self.meta_at, self.hard_state_at, self.compacted_at];
         items
@@ -141,13 +144,13 @@ impl Group {
             .any(|at| at <= sequence)
     }
 
-    /// Returns whether all of the group's live items were written after batch `sequence`.
+    /// Returns whether all of the group's live items were written after batch `sequence`, so that none depends on that batch.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
         let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
-        let is_begun_newer = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
+        let has_no_older_compaction = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
         let has_newer_state = is_newer(self.meta_at) && is_newer(self.hard_state_at);
         let mut spans = self.spans.iter();
-        has_newer_state && is_begun_newer && spans.all(|s| s.at.sequence > sequence)
+        has_newer_state && has_no_older_compaction && spans.all(|s| s.at.sequence > sequence)
     }
 
     /// Returns the first entry that is missing between the stored ones.
@@ -176,7 +179,7 @@ impl Group {
         small.chain(spans)
     }
 
-    /// Returns the bytes of all entries, and the bytes of all live items in the batches up to `through`.
+    /// Returns two figures for the disk usage report: the bytes of all entries, and the live bytes in the batches up to `through`.
     pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
         let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
         let old = self.live_items().filter(|(sequence, _)| is_old(*sequence));
@@ -206,20 +209,20 @@ impl Group {
         while self.spans.front().is_some_and(|s| s.last <= index) {
             let span = self.spans.pop_front().expect("there is a front");
             self.release(&span, superseded_by, table);
-            self.dead_to = span.last;
+            self.last_dead_entry = span.last;
         }
         if self.spans.len() < self.spans.capacity() / 4 {
             self.spans.shrink_to_fit();
         }
         match self.spans.front_mut() {
-            // A partly compacted block stays on disk as a whole, so `dead_to` does not advance.
+            // A partly compacted block stays on disk as a whole, so `last_dead_entry` does not advance.
             Some(front) => front.first = front.first.max(index.next()),
-            None => self.dead_to = self.state.compacted.0,
+            None => self.last_dead_entry = self.state.compacted.0,
         }
     }
 
     fn release(&mut self, span: &Span, superseded_by: u64, table: &mut SegmentTable) {
-        self.died_in = self.died_in.max(span.at.sequence);
+        self.newest_dead_batch = self.newest_dead_batch.max(span.at.sequence);
         self.entry_bytes -= span_bytes(span);
         table.remove_live(span.at.sequence, span_bytes(span), superseded_by);
     }
@@ -273,7 +276,7 @@ pub(crate) struct Index {
     groups: FxHashMap<GroupId, Box<Group>>,
     /// The keys of `groups`, in order.
     ids: BTreeSet<GroupId>,
-    /// Compacted entries that still take space.
+    /// Tracks compacted entries that still take disk space, so that the engine can be notified when that space is freed.
     pub(crate) reclaiming: Reclaiming,
 }
 
@@ -282,16 +285,17 @@ impl Index {
         self.groups.get(&group).map(Box::as_ref)
     }
 
-    /// Prefetches into the CPU cache what the writes after the `nth` need: their groups, newest spans and blocks.
+    /// Prefetches into the CPU cache what the writes after `writes[nth]` will need: their groups, newest spans and blocks.
     pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
         /// The number of groups that are looked up in a row, so that their cache misses overlap.
-        const LOCATED: usize = 8;
+        const LOOKAHEAD_GROUPS: usize = 8;
         let at = |distance: usize| self.group(writes.get(nth + distance)?.group);
-        if nth.is_multiple_of(LOCATED) {
-            (LOCATED..2 * LOCATED)
+        if nth.is_multiple_of(LOOKAHEAD_GROUPS) {
+            (LOOKAHEAD_GROUPS..2 * LOOKAHEAD_GROUPS)
                 .filter_map(at)
                 .for_each(prefetch::value);
         }
+        // The group of the write three places ahead is cached by now, so its span can be located cheaply.
         if let Some(span) = at(3).and_then(|group| group.spans.back()) {
             prefetch::value(span);
         }
@@ -323,7 +327,7 @@ impl Index {
             self.ids.insert(id);
             Box::default()
         });
-        let dead_before = group.dead_to;
+        let previous_last_dead_entry = group.last_dead_entry;
         match item {
             Item::Remove => unreachable!("handled above"),
             Item::Meta(meta) => group.set_meta(meta, sequence, table),
@@ -353,9 +357,9 @@ impl Index {
                 group.compacted_at.replace(ITEM_BYTES, sequence, table);
             }
         }
-        if group.dead_to > dead_before && group.died_in > 0 {
+        if group.last_dead_entry > previous_last_dead_entry && group.newest_dead_batch > 0 {
             self.reclaiming
-                .add(id, group.dead_to, group.died_in, sequence);
+                .add(id, group.last_dead_entry, group.newest_dead_batch, sequence);
         }
     }
 

@@ -3,18 +3,19 @@
 //! The operator names the groups that may have lost data, and the repair *quarantines* them. It discards their entries, and each
 //! of these replicas must get its data back from the other members.
 //!
-//! ```text
-//! find      `damage`: walk over all segments ─▶ the corrupt regions, and the batches that they held
-//! classify  scan the log without those regions ─▶ the groups that cannot be proven intact
-//! repair    copy the corrupt segments ─ sync ─▶ write REPAIR ─ sync: one rename records the holes and the groups
-//! ```
-//! These groups are affected:
-//! - If a block is corrupt and its batch's items are valid: the group that still needs that block. The items show that the other
-//!   groups have lost nothing.
-//! - If the items or the header are corrupt: every group, unless all its live items are newer than the lost batch and a later
-//!   append fixes the end of its log. A corrupt list of items does not even prove that a group is absent from it, because a
-//!   flipped bit may be in a group id.
-//! - Any group that is left with a gap in its entries, or without a description.
+//! A repair has three steps:
+//!
+//! 1. It finds the corrupt regions of all segments, the *holes*.
+//! 2. It scans the log without the holes, and finds the groups that it cannot prove intact.
+//! 3. It syncs a copy of each corrupt segment. One atomic rename then records the holes and the groups in the file `REPAIR`.
+//!
+//! The log consists of batches. A batch has a header, blocks of entries, and *items* that say which group each change belongs to.
+//! The affected groups depend on the part that is corrupt:
+//!
+//! - A corrupt block affects only the group that still needs it.
+//! - A corrupt header or item list could hide a change of any group, because even a group id may be wrong. A group is then intact
+//!   only if all its current data is newer than that batch, and a later append shows where its log ends.
+//! - A group is also affected if its entries have a gap, or if its *description* (the engine's metadata) is missing.
 //!
 //! The repair changes nothing until this analysis is complete, and it deletes no file.
 
@@ -97,13 +98,15 @@ pub fn repair(
 /// The analysis of a corrupt log: its corrupt regions, and which groups they affect.
 pub(crate) struct Survey<'a> {
     scanner: Scanner<'a>,
-    known: Repairs,
+    /// The earlier repairs of this log.
+    earlier_repairs: Repairs,
     holes: Vec<DamagedRegion>,
     affected: BTreeSet<GroupId>,
     intact: BTreeSet<GroupId>,
     index: Index,
     /// The sequence number of the last batch, and its segment.
     end: (u64, SegmentId),
+    /// The oldest segment that is still needed.
     oldest: SegmentId,
 }
 
@@ -115,9 +118,10 @@ impl<'a> Survey<'a> {
             access,
             index_files: IndexFileUse::Ignored,
         };
-        let known = Repairs::load(disk, incarnation)?;
-        let walk = Walk::new(&scanner, &known)?.run()?;
-        let mut all = known.clone();
+        let earlier_repairs = Repairs::load(disk, incarnation)?;
+        let walk = Walk::new(&scanner, &earlier_repairs)?.run()?;
+        // The scan runs as if the new holes were already recorded, with a provisional repair that is never stored.
+        let mut all = earlier_repairs.clone();
         let repair = Repair {
             through: walk.end,
             segment: 0,
@@ -136,7 +140,7 @@ impl<'a> Survey<'a> {
         let last_segment = scan.table.iter().last().map_or(SegmentId(1), |s| s.id);
         let mut survey = Self {
             scanner,
-            known,
+            earlier_repairs,
             holes: walk.regions,
             affected: BTreeSet::new(),
             intact: BTreeSet::new(),
@@ -148,8 +152,8 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// Classifies each group as intact or affected. `sequences` maps the segment and offset of each batch with
-    /// corrupt blocks to its sequence number.
+    /// Classifies each group as intact or affected. `evidence` has the last batches that appended to or removed each group.
+    /// `sequences` maps the segment and offset of each batch with corrupt blocks to its sequence number.
     fn classify_groups(
         &mut self,
         evidence: &BTreeMap<GroupId, Evidence>,
@@ -162,7 +166,7 @@ impl<'a> Survey<'a> {
                 Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
                 Loss::Blocks { .. } => None,
             });
-        let last_lost = lost.max();
+        let last_lost_batch = lost.max();
         let mut blocks = BTreeSet::new();
         for DamagedRegion { hole, .. } in &self.holes {
             if let Loss::Blocks { offsets } = &hole.loss {
@@ -172,13 +176,13 @@ impl<'a> Survey<'a> {
         }
         for (id, group) in self.index.groups_from(GroupId(0)) {
             let seen = evidence.get(&id).copied().unwrap_or_default();
-            let is_past = |lost| group.is_newer_than(lost) && seen.appended_in > lost;
-            let needs_damaged = |s: &Span| {
+            let is_unaffected_by = |lost| group.is_newer_than(lost) && seen.appended_in > lost;
+            let is_in_corrupt_block = |s: &Span| {
                 let at = (s.at.sequence, s.at.offset);
                 blocks.contains(&at)
             };
-            let is_intact = last_lost.is_none_or(is_past)
-                && !group.spans().any(needs_damaged)
+            let is_intact = last_lost_batch.is_none_or(is_unaffected_by)
+                && !group.spans().any(is_in_corrupt_block)
                 && group.gap().is_none()
                 && !group.state.meta.is_empty();
             let set = if is_intact {
@@ -188,22 +192,24 @@ impl<'a> Survey<'a> {
             };
             set.insert(id);
         }
+        // A group that only a corrupt item list mentions is affected too, unless a later batch has removed it.
         let named = self
             .holes
             .iter()
             .filter(|region| region.damage.blocks.is_empty());
         for id in named.flat_map(|region| &region.damage.groups) {
             let removed_in = evidence.get(id).map_or(0, |seen| seen.removed_in);
-            let is_gone = last_lost.is_some_and(|lost| lost < removed_in);
+            let is_gone = last_lost_batch.is_some_and(|lost| lost < removed_in);
             if self.index.group(*id).is_none() && !is_gone {
                 self.affected.insert(*id);
             }
         }
     }
 
+    /// Whether whole batches are lost. They may have held the only records of a group.
     fn may_hide_groups(&self) -> bool {
-        let is_bytes = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
-        self.holes.iter().any(is_bytes)
+        let loses_batches = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
+        self.holes.iter().any(loses_batches)
     }
 
     fn segments(&self) -> BTreeSet<SegmentId> {
@@ -262,7 +268,7 @@ impl<'a> Survey<'a> {
             let hard_state = state.map(|state| state.hard_state).unwrap_or_default();
             QuarantinedGroup::new(*id, &describe(*id, last), hard_state)
         };
-        let mut all = self.known.clone();
+        let mut all = self.earlier_repairs.clone();
         all.list.push(Repair {
             through: self.end.0,
             segment: self.end.1.0,

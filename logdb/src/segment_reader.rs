@@ -1,4 +1,7 @@
 //! A sequential reader of a segment file, for recovery, verification and repair. It keeps one window of the file in memory.
+//!
+//! A segment is a sequence of *batches*, each of which is one write with a header and a sequence number. A *repair* is an
+//! operator's action on a corrupt log. It changes no segment, but records the corrupt ranges as *holes*, which readers then skip.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,7 +24,7 @@ fn to_usize(offset: u64) -> usize {
 
 /// The content of a segment at some offset.
 pub(crate) enum Region {
-    /// A valid batch, apart from any blocks that a repair has excluded.
+    /// A valid batch. Blocks of entries that a repair has recorded as corrupt are not verified.
     Batch(Batch),
     /// A hole that a repair has recorded. It stands for the batches `first..next`, and ends at offset `end`.
     Hole { first: u64, next: u64, end: u64 },
@@ -39,6 +42,7 @@ impl Region {
 /// An open segment file and its current window.
 pub(crate) struct SegmentReader {
     pub(crate) file: Arc<dyn DiskFile>,
+    /// The log's id and the segment's id. They seed the checksums, so data from an earlier use of the file is invalid.
     pub(crate) generation: Generation,
     bytes: u64,
     window: RefCell<Window>,
@@ -149,11 +153,13 @@ impl SegmentReader {
         })
     }
 
-    /// Returns whether a header at or after `offset` shows that a missing batch `sequence` is corruption, and not a torn tail:
-    /// - A header records that batch `sequence` was synced.
-    /// - A header belongs to an earlier batch, so its page is misplaced.
-    /// - A header of batch `sequence` or a later one names another segment, so its page is misplaced too. Headers from an earlier
-    ///   use of the file also name another segment, but have lower sequence numbers.
+    /// Distinguishes corruption from an interrupted last write, when batch `sequence` is missing at `offset`.
+    ///
+    /// Returns true, meaning corruption, if any header at or after `offset` is one of these:
+    /// - A header that records that batch `sequence` was synced.
+    /// - A header of an earlier batch, which the disk must have written to the wrong place.
+    /// - A header of batch `sequence` or later that names another segment, and is thus misplaced too. Headers from an earlier use
+    ///   of the file also name another segment, but have lower sequence numbers.
     pub(crate) fn proves_durable(&self, sequence: u64, offset: u64) -> bool {
         let mut pages = (offset..self.len()).step_by(usize::try_from(PAGE_BYTES).expect("4096"));
         pages.any(|at| {
@@ -204,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_an_error_and_not_the_end_of_the_log() {
+    fn a_read_error_is_not_mistaken_for_the_end_of_the_log() {
         let generation = Generation {
             incarnation: 1,
             segment: SegmentId(1),

@@ -14,19 +14,19 @@ use crate::segment::Segment;
 pub struct LogSpace {
     /// The total size of the segments in use, in bytes.
     pub file_bytes: u64,
-    /// The bytes in those segments that some group still needs.
+    /// The *live* bytes in those segments: the bytes that some group still needs.
     pub live_bytes: u64,
     /// The bytes of each group's live entries. Groups without entries are omitted.
     pub groups: BTreeMap<GroupId, u64>,
-    /// The group with the most live bytes in the oldest segment, and those bytes. Only the oldest segment is ever
-    /// freed, and only as a whole.
+    /// The group with the most live bytes in the oldest segment, and those bytes. The log frees only its oldest segment, and only
+    /// as a whole, so this group is the main obstacle to freeing space.
     pub pinned_by: Option<(GroupId, u64)>,
     /// The free bytes of the file system, or zero if they are unknown.
     pub free_bytes: u64,
 }
 
 impl LogDb {
-    /// Returns the account of the free space on the log's volume. A store on that volume shares it.
+    /// Returns the tracker of the free space on the log's volume. A state machine on the same volume shares it.
     #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.shared.reserve.account
@@ -37,7 +37,7 @@ impl LogDb {
         let state = self.shared.state.lock();
         let (file_bytes, live_bytes) = state.table.used_and_live_bytes();
         let active = state.table.active().id;
-        let through = {
+        let oldest_segment_end = {
             let oldest = state.table.iter().next().filter(|s| s.id != active);
             oldest.map(Segment::last_sequence)
         };
@@ -47,7 +47,7 @@ impl LogDb {
             ..LogSpace::default()
         };
         for (id, group) in state.index.groups_from(GroupId(0)) {
-            let (all, oldest) = group.needed_bytes(through);
+            let (all, oldest) = group.needed_bytes(oldest_segment_end);
             if all > 0 {
                 space.groups.insert(id, all);
             }

@@ -1,7 +1,7 @@
 //! The write half of a connection for messages: encodes messages into frames, and writes them to the socket.
 //!
-//! A sending thread writes a small frame itself if the socket accepts it without blocking. The connection's task writes
-//! everything else: large frames, the remainder of a partial write, deferred messages and pings.
+//! A thread that sends a message writes a small frame itself, if the socket accepts it without blocking. The connection's async
+//! task writes everything else: large frames, the remainder of a partial write, delayed messages and pings.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -17,13 +17,13 @@ use crate::error::Error;
 use crate::frame::FrameBuilder;
 use crate::stream::Writer;
 
-/// A smaller block is copied into its frame, which costs less than a separate buffer in the vectored write.
+/// A block of log entries below this size is copied into its frame. That costs less than a separate buffer in the vectored write.
 const COPY_BELOW_BYTES: usize = 1 << 10;
 
-/// Encodes and writes frames. Only the holder of its lock takes messages from the queue, so frames keep their order.
+/// Encodes and writes frames. A thread must lock the writer before it takes messages from the send queue, so they keep their order.
 pub(crate) struct FrameWriter {
     writer: Writer,
-    /// The messages for [`Self::put`].
+    /// The messages to encode next. The caller fills this buffer, and then calls [`Self::put`].
     pub items: Vec<Item>,
     builder: FrameBuilder,
     unwritten: VecDeque<Bytes>,
@@ -67,21 +67,21 @@ impl FrameWriter {
         let mut items = std::mem::take(&mut self.items);
         if items.is_empty() {
             self.builder = FrameBuilder::default(); // an idle connection keeps no buffers
-            return self.put_frame();
+            return self.finish_frame();
         }
         for item in items.drain(..) {
             if self.push(&item) {
                 continue;
             }
             if !self.builder.is_empty() {
-                self.put_frame();
+                self.finish_frame();
             }
             if !self.push(&item) {
                 on_oversized(&item);
             }
         }
         if !self.builder.is_empty() {
-            self.put_frame();
+            self.finish_frame();
         }
         self.items = items;
     }
@@ -93,7 +93,8 @@ impl FrameWriter {
         fits
     }
 
-    fn put_frame(&mut self) {
+    /// Completes the current frame, and queues its bytes for the next flush. An empty frame is a ping.
+    fn finish_frame(&mut self) {
         if self.heartbeats > 0 {
             let heartbeats = std::mem::take(&mut self.heartbeats);
             self.heartbeats_per_frame.observe(heartbeats.into());

@@ -5,13 +5,13 @@
 //!
 //! ```text
 //! node                                  peer
-//!   inquiry: TAG                   ─▶
+//!   request: TAG                   ─▶
 //!                                  ◀─   TAG; keeps the connection
 //!                                  ◀─   a hello of any kind, when its own dial has failed
 //!   accepts, and offers another
 //! ```
-//! A node keeps one such connection at each peer if it is enrolled in a directory, or has [`PeerPorts`](crate::ports::PeerPorts).
-//! A peer with an older version sends another response, and does not keep the connection.
+//! A node offers one such connection to each peer if it is enrolled in a cluster ([`multiraft_engine::enrolment`]), or if it has
+//! [`PeerPorts`](crate::ports::PeerPorts). A peer with an older version sends another response, and does not keep the connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,15 +30,18 @@ use crate::inquiry;
 use crate::link::{Common, Link};
 use crate::stream::Stream;
 
+/// The request that offers a connection, and also the response that accepts it.
 pub(crate) const TAG: &[u8] = b"\0standby";
 /// An unused connection is replaced after this time, because a firewall may have dropped it silently.
 const LIFETIME: Duration = Duration::from_secs(10);
-/// How long a direct dial runs before the standby connection is tried. The short time applies if the last dial needed one.
+/// How long a direct dial runs before the standby connection is tried too.
 const HEAD_START: Duration = Duration::from_secs(1);
+/// Replaces [`HEAD_START`] if the last connection to the peer had to use a standby connection.
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
 /// The timeout for obtaining a standby connection and completing the handshake on it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of peers whose standby connections are kept.
 const MAX_PEERS: usize = 64;
 
 /// The connections that peers have offered.
@@ -48,7 +51,9 @@ pub(crate) struct Standbys {
     offered: Notify,
 }
 
+/// A peer's latest standby connection.
 struct Offer {
+    /// `None` once a dial has used the connection.
     stream: Option<Stream>,
     at: Instant,
     /// Whether the last connection to the peer used a standby connection.
@@ -56,6 +61,7 @@ struct Offer {
 }
 
 impl Standbys {
+    /// Stores the connection that a peer has offered, and drops the expired ones.
     pub fn keep(&self, peer: NodeId, stream: Stream) {
         let mut offers = self.offers.lock();
         let is_needed = offers.remove(&peer).is_some_and(|old| old.is_needed);
@@ -73,6 +79,7 @@ impl Standbys {
         self.offered.notify_waiters();
     }
 
+    /// Takes the peer's standby connection. If that is used up and the last dial depended on it, waits for the next offer.
     async fn take(&self, peer: NodeId) -> Option<Stream> {
         loop {
             let offered = self.offered.notified();
@@ -100,7 +107,8 @@ impl Standbys {
             .lock()
             .get(&peer)
             .is_some_and(|offer| offer.is_needed);
-        let reverse = async {
+        // Each attempt returns its connection, and whether that is a standby connection.
+        let via_standby = async {
             let initiating = async { initiate(self.take(peer).await.ok_or(Error::Closed)?).await };
             let initiated = timeout(HANDSHAKE_TIMEOUT, initiating)
                 .await
@@ -113,7 +121,8 @@ impl Standbys {
         } else {
             HEAD_START
         };
-        let result = staggered(head_start, direct, reverse).await;
+        // The first success wins. The second attempt starts when the first fails, or after the head start.
+        let result = staggered(head_start, direct, via_standby).await;
         let is_needed = matches!(result, Ok((_, true)));
         if let Some(offer) = self.offers.lock().get_mut(&peer) {
             offer.is_needed = is_needed;
@@ -125,7 +134,8 @@ impl Standbys {
     }
 }
 
-/// Keeps a standby connection at a peer while a group names that peer. Each connection that the peer uses is passed to `accept`.
+/// Keeps a standby connection open to a peer, for as long as that peer is a member of one of this node's groups (`is_named`).
+/// Each connection that the peer uses is passed to `accept`.
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
     let (common, peer) = (&link.common, link.node);
     let (mut backoff, mut warned) = (common.config.backoff(), None::<Instant>);
@@ -176,6 +186,7 @@ async fn offer(
     let offered = timeout(common.config.handshake_timeout, offering).await;
     let (mut stream, response) = offered.unwrap_or(Err(Error::Silent))?;
     if response != TAG {
+        // The peer has an older version. The wait limits the rate of further offers.
         sleep(LIFETIME).await;
         return Ok(None);
     }

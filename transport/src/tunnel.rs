@@ -1,10 +1,11 @@
 //! Tunnels: an opaque byte stream to a peer, on a connection of its own. Nodes use them to forward gRPC calls.
 //!
-//! ```text
-//! hello, kind 4 ─▶ ◀─ hello;   u32 0xffffffff | u32 0 ─▶ ◀─ u8 1;   then bytes in both directions
-//! ```
-//! A tunnel opens as an [inquiry](crate::inquiry) with a reserved length and no checksum. A version without tunnels refuses it.
-//! Both ends are authenticated as for any other connection. A tunnel ends when its peer is refused or revoked.
+//! A tunnel starts like an [inquiry](crate::inquiry), the transport's exchange of one request and one response:
+//!
+//! 1. The two nodes exchange hellos of kind 4, and authenticate each other as on any other connection.
+//! 2. The dialler sends a request header with the reserved length `0xffffffff` and a zero checksum, each a `u32`.
+//! 3. The peer accepts with the byte 1. A version without tunnels refuses that length.
+//! 4. Bytes flow in both directions, until one side closes, the peer is banned, or its certificate no longer verifies.
 
 use std::net::SocketAddr;
 
@@ -39,6 +40,7 @@ pub struct Tunnel {
     pub stream: DuplexStream,
 }
 
+/// The receiving side of tunnels: the limits on their number, and the channel that passes them to the application.
 pub(crate) struct Tunnels {
     slots: Slots,
     listener: Mutex<Option<mpsc::Sender<Tunnel>>>,
@@ -52,6 +54,7 @@ impl Tunnels {
         }
     }
 
+    /// Returns the channel of incoming tunnels, which replaces any earlier one. Tunnels are refused until this is called.
     pub fn listen(&self) -> mpsc::Receiver<Tunnel> {
         let (sender, receiver) = mpsc::channel(MAX_OPEN);
         *self.listener.lock() = Some(sender);
@@ -68,12 +71,12 @@ impl Tunnels {
         let slot = self.slots.take(peer);
         let _slot = slot.ok_or(Error::Refused("too many tunnels"))?;
         let listener = self.listener.lock().clone();
-        let (own, stream) = stream_pair();
+        let (relay_end, stream) = stream_pair();
         listener
             .and_then(|listener| listener.try_send(Tunnel { from, stream }).ok())
             .ok_or(Error::Refused("this node accepts no tunnels"))?;
         connection.writer.send(&[ACCEPTED]).await?;
-        relay(common, peer, connection, own).await;
+        relay(common, peer, connection, relay_end).await;
         Ok(())
     }
 }
@@ -85,6 +88,7 @@ pub(crate) async fn dial(
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
     let mut connection = handshake::connect_to_inquire(common, peer, address).await?;
+    // As a little-endian `u64`, `OPEN` is the reserved length followed by the zero checksum.
     connection
         .writer
         .send(&u64::from(OPEN).to_le_bytes())
@@ -101,14 +105,14 @@ pub(crate) fn stream_pair() -> (DuplexStream, DuplexStream) {
 }
 
 /// Copies bytes in both directions until either side closes.
-pub(crate) async fn relay(common: &Common, peer: NodeId, connection: Stream, own: DuplexStream) {
+pub(crate) async fn relay(common: &Common, peer: NodeId, connection: Stream, relay_end: DuplexStream) {
     let Stream {
         mut reader,
         mut writer,
         chain,
         ..
     } = connection;
-    let (mut outgoing, mut incoming) = split(own);
+    let (mut outgoing, mut incoming) = split(relay_end);
     let sending = async {
         let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         while outgoing.read_buf(&mut buffer).await? > 0 {
@@ -119,6 +123,7 @@ pub(crate) async fn relay(common: &Common, peer: NodeId, connection: Stream, own
     };
     let ended = tokio::select! {
         biased;
+        // `chain` is the peer's certificate chain. The future completes when the peer is no longer trusted.
         error = common.admission.revoked(&common.credentials, peer, &chain) => Err(error),
         sent = sending => sent,
         received = copy(&mut reader, &mut incoming) => received.map(drop).map_err(Error::from),

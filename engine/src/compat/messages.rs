@@ -1,13 +1,17 @@
-//! Converts between the core's [`Rpc`] and the released [`Message`].
+//! Converts between [`Rpc`], the Raft core's messages, and [`Message`], their form in the public API and on the wire.
 //!
-//! `Message` was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Later messages therefore
-//! reuse released variants, in ways that an earlier release ignores or refuses:
+//! `Message` cannot gain variants: it was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Newer
+//! messages therefore reuse existing variants, in ways that an earlier release ignores or refuses.
+//!
+//! Two exchanges are disguised in this way. A *history* request checks that two replicas' logs have the same origin. A *barrier*
+//! request asks for a committed index, which a joining replica needs before it may vote. Each request has a random nonce, which
+//! identifies its response.
 //!
 //! | `Rpc` | Released form | Effect on an earlier release |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
 //! | `HistoryUnsupported` | That refusal, which repeats the nonce | |
-//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the history as a [note](super::notes) in its membership | It skips the note, and ignores a membership that contains it. |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the history in an [optional field](super::notes) | It skips that field, and ignores a membership that lists its node. |
 //! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request | A leader confirms the read with a quorum. |
 //! | `BarrierResponse` | `ReadIndexResponse` with that nonce | |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It wakes, and responds only to a non-member. |
@@ -29,11 +33,9 @@ use crate::types::{Index, Term};
 /// The nonces by which a replica recognises the responses to its own requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nonces {
-    /// The nonce of history requests, with which replicas check that their logs have the same origin. It is `None` if either node
-    /// has no incarnation (data directory id), because such nodes compare no histories.
+    /// The nonce of history requests. It is `None` if either node has no data directory id. Such nodes compare no histories.
     pub history: Option<u64>,
-    /// The nonce of barrier requests, which ask for a committed index. It is `None` unless the replica is joining or quarantined
-    /// (it may have lost votes or entries).
+    /// The nonce of barrier requests. It is `None` unless the replica is joining, or must rejoin because it may have lost data.
     pub barrier: Option<u64>,
 }
 
@@ -128,7 +130,8 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
     Incoming { sender, rpc }
 }
 
-/// Returns the released form of a message, and the term for its envelope. `queued` has the sender's pending messages.
+/// Returns the wire form of a message, and the term for its envelope. `queued` has the sender's pending messages, whose memory
+/// the result may share.
 #[inline]
 pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
     let message = match rpc {
@@ -219,12 +222,12 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // An earlier release then responds to any incarnation.
+        // The highest configuration index makes an earlier release respond, whichever data directory the sender has.
         configuration: Index(u64::MAX),
     })
 }
 
-/// Decodes `Removed`. It is a history response if a summary is attached to its membership, and otherwise a removal notice.
+/// Decodes `Removed`. It is a history response if its membership carries a history summary, and otherwise a removal notice.
 fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     if membership.history_summary().is_none() {
         return Rpc::RemovalNotice(Report {
@@ -243,8 +246,9 @@ fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     })
 }
 
-/// Encodes a report as `Removed`. Any node can request reports repeatedly. To save memory, a report therefore shares the membership
-/// of the last queued message if the two are equal.
+/// Encodes a report (the sender's membership, applied index and history) as `Removed`.
+///
+/// Any node can request reports repeatedly. To save memory, equal reports in a row share one allocation of the membership.
 fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let Report {
         membership,
@@ -280,7 +284,7 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message may be the only one that wakes a quiesced replica.
+    /// Whether the message may be the only one that wakes a quiesced replica, which is idle and runs no election timer.
     /// A transport may drop it only by closing the connection.
     #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {

@@ -14,7 +14,7 @@ const MIN_LOAD: u64 = 500;
 /// The minimum difference between the loads of the two shards.
 const MIN_LOAD_GAP: u64 = 250;
 
-/// The total busy time of a shard's two threads, in nanoseconds.
+/// The total time in nanoseconds that a shard has spent in its event loop and in applying entries.
 #[derive(Debug, Default)]
 pub(super) struct BusyTime(AtomicU64);
 
@@ -59,7 +59,7 @@ impl Balancer {
             })
             .collect();
         if let Some((from, to, share)) = plan_move(&loads)
-// An apply stage that is stuck in one round looks idle.
+// A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
 && inner.appliers[to as usize].busy_for() < inner.config.tick
             && (inner.shards[from].push(ShardInput::Relieve(to, share))).is_err()
         {
@@ -75,6 +75,7 @@ fn plan_move(loads: &[u64]) -> Option<(usize, u32, u32)> {
     let (max_load, from) = shards().max_by_key(|&(load, _)| load)?;
     let (min_load, to) = shards().min_by_key(|&(load, _)| load)?;
     let gap = max_load - min_load;
+    // This is `(gap / 2) / max_load`, in thousandths.
     let share = u32::try_from(gap * 500 / max_load.max(1)).unwrap_or(0);
     (max_load >= MIN_LOAD && gap >= MIN_LOAD_GAP).then_some((from as usize, to, share))
 }
@@ -84,7 +85,7 @@ mod tests {
     use super::plan_move;
 
     #[test]
-    fn only_a_busy_shard_is_relieved_and_of_half_the_difference() {
+    fn a_busy_shard_moves_half_of_the_load_difference() {
         for (loads, expected) in [
             (vec![900, 100], Some((0, 1, 444))),
             (vec![300, 1000, 200], Some((1, 2, 400))),

@@ -50,6 +50,7 @@ impl<M: StateMachine> Host<M> {
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
             let propose = || self.propose_once(group, command.clone(), timeline.cloned());
+            // `run_client_call` counts the open calls of the group's shard, to detect that it is busy.
             match timeout_at(deadline, self.inner.run_client_call(group, propose)).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)

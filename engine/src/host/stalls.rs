@@ -10,13 +10,13 @@ use crate::state_machine::StateMachine;
 
 /// A call of the state machine is stalled after this many election timeouts.
 const APPLY_ELECTION_TIMEOUTS: u32 = 5;
-/// A log write is stalled after one election timeout, or after this time if that is longer.
+/// The minimum *stall timeout*, after which a log write counts as stalled. That timeout is otherwise one election timeout.
 const MIN_LOG_TIMEOUT: Duration = Duration::from_secs(1);
-/// After a stalled write, the shard counts as stalled for this many write timeouts. Otherwise a disk that takes seconds for each
-/// write would look healthy between two of them.
+/// After a stalled write, the shard counts as stalled for this many stall timeouts. Otherwise a disk that takes seconds for each
+/// write would look healthy between two writes.
 const STALL_LINGER_TIMEOUTS: u32 = 3;
 
-/// A write is slow after the write timeout divided by this number. The host then counts as slow for [`SLOW_PERIOD`].
+/// A write is slow after the stall timeout divided by this number. The host then counts as slow for [`SLOW_PERIOD`].
 const SLOW_DIVISOR: u32 = 2;
 const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
@@ -34,7 +34,7 @@ impl<M: StateMachine> Host<M> {
     /// taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
     pub fn is_stuck(&self) -> bool {
         let inner = &self.inner;
-        // A shard that is stuck in an inline apply does not tick, so it cannot report its own stall.
+        // A shard may apply entries inline, on its own thread. If it hangs there, it does not tick and cannot report its stall.
         inner.stalled_shards.load(Ordering::Relaxed) > 0
             || (inner.parts.machine.applies_inline()
                 && inner
@@ -43,7 +43,7 @@ impl<M: StateMachine> Host<M> {
                     .any(|stage| inner.is_apply_stuck(stage)))
     }
 
-    /// Whether a recent log write took half of the limit of [`Self::is_stuck`].
+    /// Whether the disk is slow: a recent log write took at least half the time at which [`Self::is_stuck`] reports a stall.
     #[doc(hidden)]
     pub fn is_slow(&self) -> bool {
         let slow_at = *self.inner.slow_at.lock();

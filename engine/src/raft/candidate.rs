@@ -9,6 +9,9 @@
 //!
 //! A pre-vote tests whether an election could be won, without raising any term (thesis §9.6). A replica that returns from a
 //! partition therefore cannot depose a working leader.
+//!
+//! Two special cases appear below. A *joining* replica is a new member that still waits for the group's state. In a *quorum
+//! recovery*, a group has lost its quorum, and an operator names the *survivors* that continue without the other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +27,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is attached to a write. Like any vote, it counts when it is durable. In a pre-vote, it
-    /// counts when all earlier writes are durable.
+    /// Whether the candidate's own vote already waits for a disk write. The vote counts only when that write is durable. A
+    /// pre-vote stores nothing, so it waits for the earlier writes.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -70,8 +73,8 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.is_uncounted() // the group has recorded another data directory of this node
-            && !self.defers_to_rivals() // a diverged copy of the group takes precedence
+            && !self.is_uncounted() // the group knows this node with another data directory, so its disk was replaced or wiped
+            && !self.defers_to_rivals() // peers have a different history of this group, and theirs takes precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_change)
             && self.hard_state.term < Term(u64::MAX)
@@ -84,6 +87,7 @@ impl Group {
 
     /// Whether this replica is a voter with data, and has a usable state.
     pub(super) fn may_lead(&self) -> bool {
+        // The lifecycle phase limits who may lead. A replica without a usable state may lead if no other member wins in time.
         let is_allowed = match self.phase().rights().leads {
             Leads::Never => false,
             Leads::AsLastResort => self.may_campaign_without_state(),
@@ -139,7 +143,8 @@ impl Group {
             if is_pre_vote {
                 self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
             } else {
-                // The request does not wait for the candidate's write, because the response identifies the log that it is for.
+                // The request may leave before the candidate's log is durable. The response repeats the last index and term, so a
+                // grant for a log that a crash has shortened is ignored.
                 self.send(peer, Rpc::RequestVote(request));
             }
         }
@@ -149,7 +154,7 @@ impl Group {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, request: VoteRequest) {
         let is_vote_available = term > self.hard_state.term || self.is_term_vote_available_to(from);
         let granted = is_vote_available && self.is_eligible_candidate(from, request);
-        // A grant has the term of the planned election.
+        // A grant carries the term of the planned election. A refusal carries this replica's term.
         let response_term = if granted { term } else { self.hard_state.term };
         self.send_in_term(from, response_term, Rpc::PreVoteResponse { granted });
         if !granted {
@@ -168,6 +173,7 @@ impl Group {
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
         let granted =
             self.is_term_vote_available_to(from) && self.is_eligible_candidate(from, request);
+        // A leader's read lease relies on this replica not voting for a while, unless that leader has asked for the election.
         let granted = granted && (request.transfer || !self.has_lease_promise());
         if granted {
             self.hard_state.vote = Some(from);
@@ -201,7 +207,9 @@ impl Group {
         }
     }
 
-    /// Whether the candidate is eligible for this replica's vote, whatever the term.
+    /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
+    ///
+    /// The first two checks restrict a replica that may have lost data or is still joining. The third is the paper's.
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
             && self.accepts_candidate_configuration(candidate, request.configuration)
@@ -210,15 +218,17 @@ impl Group {
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
-    /// A joining replica compares with its barrier instead, which is a committed entry that the group has reported to it. The
-    /// barrier's term matters too, because a quorum recovery may have reused its index.
+    /// A joining replica lacks the log, so it compares with its *barrier*: a committed entry that the group has reported to it.
+    /// The barrier's term matters too, because a quorum recovery may have reused its index.
     fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
     }
 
-    /// Follows up on a refused vote.
-    /// The candidate may be a joining replica's only contact with its group, or may lack a commit index.
+    /// Exchanges missing information with a candidate that this replica has refused.
+    ///
+    /// A joining replica asks for its barrier, because the candidate may be its only contact with the group. A non-voter sends its
+    /// commit index if it has applied a configuration change that the candidate has not.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
             self.request_barrier([candidate]);

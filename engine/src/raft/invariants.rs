@@ -7,8 +7,6 @@ impl Group {
     /// Returns the first invariant that does not hold.
     #[doc(hidden)]
     pub fn check_invariants(&self) -> Result<(), &'static str> {
-        // `is_lost` means quarantined: the replica may have lost its term. An uncounted replica is one whose group has recorded
-        // another data directory of its node.
         let (log, term) = (&self.log, self.hard_state.term);
         let leads = matches!(self.role, Role::Leader(_));
         let has_campaigned = leads || matches!(self.role, Role::Candidate(_));
@@ -27,6 +25,7 @@ impl Group {
                 "no change counts as followed before it is committed",
             ),
             (
+                // A quarantined replica (`is_lost`) has lost records on its disk, which may include its term.
                 log.last_term() <= term || self.is_lost(),
                 "no entry has a future term",
             ),
@@ -62,6 +61,7 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
+                // `uncounted_in` is set if the group knows this node with another data directory, as after a disk wipe.
                 !has_campaigned || (!self.is_joining() && self.uncounted_in().is_none()),
                 "only a counted member campaigns",
             ),

@@ -28,6 +28,7 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
+        // Any response shows that the peer is alive.
         peer.on_word(leader.ticks);
         match response {
             AppendResponse::Accepted { last } => {
@@ -36,8 +37,8 @@ impl Group {
                 } else if last < peer.matched {
                     peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // The response only carries a term. A probe from index 0 would need a snapshot, which a leader without its
-                    // state cannot send.
+                    // The peer has acknowledged nothing, and only reports its term. Replication does not restart from index 0: that
+                    // would need a snapshot, and a leader whose own state is missing cannot send one.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
@@ -63,7 +64,8 @@ impl Group {
                     self.on_progress(from);
                 }
             }
-            // No snapshot covers that entry yet, and its commit may need this peer. The peer asks again at each heartbeat.
+            // The peer has lost its state, and asks for a snapshot that covers index `from`. No snapshot covers an uncommitted
+            // entry, and the commit may need this peer, so appends continue. The peer asks again at each heartbeat.
             AppendResponse::StateMissing { from } if from > self.log.commit() => {}
             AppendResponse::StateMissing { from } => peer.on_state_missing(from),
         }
@@ -80,15 +82,17 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
+        // A new commit has already scheduled these appends. Otherwise the peer may still wait for an earlier commit index.
         if !committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
             peer.want(Wanted::Append);
         }
         peer.want(Wanted::Entries);
+        // Witnesses receive entries after the voters with data, so this progress may release entries for them.
         leader.schedule_entries(&self.configuration.witnesses);
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
-        // The fastest voter is the one that is ahead of all others. Messages to a slower one may be delayed.
+        // The fastest voter is the one that is ahead of all others. Messages to a slower one may be delayed and batched.
         let is_behind = |(&id, other): (&NodeId, &Progress)| {
             id == from || other.matched < peer.matched || !self.configuration.votes(id)
         };
@@ -105,6 +109,7 @@ impl Group {
     /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
     /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
     pub(super) fn maybe_commit(&mut self) -> bool {
+        // After a quorum recovery, a former leader may still serve reads under its lease.
         if self.awaits_lease_end() {
             return false;
         }
@@ -119,7 +124,7 @@ impl Group {
                 leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
             }
         };
-        // A quorum recovery commits with the members that an operator has named, its survivors, in place of a quorum.
+        // A quorum recovery continues a group that has lost its quorum. It commits with the survivors that an operator has named.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         let (replicated, commit_limit) = if let Some(last) = recovery_limit {
@@ -150,7 +155,8 @@ impl Group {
         true
     }
 
-    /// Returns the index up to which every peer is sent a new commit index at once.
+    /// Returns the index up to which all peers must learn of a commit at once. A later commit is sent at once only to a peer whose
+    /// client waits for it.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -182,6 +188,8 @@ impl Group {
     /// 3. L fails, and X elects Y, which lacks the second entry.
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
+    ///
+    /// After a restart, nothing commits until the log has been scanned for such changes (`has_unknown_kinds`).
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unknown_kinds() {
@@ -240,13 +248,15 @@ impl Group {
         self.log.term(self.log.commit()) == Some(self.hard_state.term)
     }
 
-    /// Composes the scheduled appends, as far as each peer's window allows.
+    /// Composes the scheduled appends, as far as each peer's window allows. Also chooses the *spare*: a follower that the quorum
+    /// does not need, and whose messages may therefore be delayed.
     ///
     /// [`Group::take_effects`] calls this. Call it directly only to get separate messages for each input.
     pub fn send_appends(&mut self, source: &mut dyn Source) {
         if !matches!(self.role, Role::Leader(_)) {
             return;
         }
+        // The new entries are encoded into one block, which all peers and the disk share.
         self.log.seal();
         let end_for_witnesses = self.end_for_witnesses();
         let spare = self.choose_spare();
@@ -296,7 +306,7 @@ impl Group {
             return self.log.durable(); // each commit waits for all survivors
         }
         if self.log.has_unknown_kinds() {
-            return self.log.commit(); // an entry that was not scanned since the restart may be a change
+            return self.log.commit(); // an entry that was not scanned since the restart may be a configuration change
         }
         let best_data_voter_match = |configuration: &Configuration| {
             let peers = leader.peers.iter();
@@ -389,7 +399,7 @@ impl Group {
         self.log.release(acknowledged)
     }
 
-    /// Returns the index after which a live peer still needs the log, now or after the snapshot that it is receiving.
+    /// Returns the limit for log compaction: a live peer needs the entries after this index, now or after its current snapshot.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))

@@ -12,14 +12,14 @@ use crate::types::{NodeId, Term};
 /// The tick counts that decide when a replica campaigns, and when it may vote.
 #[derive(Debug, Default)]
 pub(super) struct ElectionTimer {
-    /// Ticks since the last message of the leader, granted vote or campaign. A leader counts the period of its quorum check here.
+    /// Ticks since the last leader message, granted vote or campaign. On a leader, ticks since its last quorum check.
     pub elapsed: u32,
     /// The value of `elapsed` at which the replica campaigns. Each reset draws it anew.
     pub timeout: u32,
     /// Ticks since the last message of any leader. Unlike `elapsed`, no vote or campaign resets it.
     pub leaderless_ticks: u32,
-    /// Ticks since the last promise not to vote, up to one election timeout. With leases, each heartbeat response is such a
-    /// promise. The start counts as one too, because the promise is not stored.
+    /// Ticks since this replica last promised not to vote, capped at one election timeout. With read leases, each heartbeat
+    /// response is such a promise. A restart counts as a promise too, because promises are not stored.
     pub promise_elapsed: u32,
     /// Whether the transport has reported the leader's node as down. The replica then grants votes without waiting.
     pub is_leader_down: bool,
@@ -29,6 +29,9 @@ pub(super) struct ElectionTimer {
 
 impl Group {
     /// Advances all timers by one tick. A quiesced replica, whose group is idle, runs no election or heartbeat timer.
+    ///
+    /// The history and conflict timers serve to detect peers with a different history of the group. The other extensions repeat
+    /// requests to join or leave, and announce the command format that this node supports.
     pub(super) fn on_tick(&mut self) {
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
@@ -46,6 +49,7 @@ impl Group {
         }
         match self.role {
             Role::Leader(_) => self.on_leader_tick(),
+            // An operator has named this replica as a survivor of a group that has lost its quorum.
             _ if self.is_recovery_candidate() => self.tick_recovery(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.election.elapsed = self.election.elapsed.saturating_add(1);
@@ -98,12 +102,14 @@ impl Group {
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
     /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6).
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
+        // A pending comparison of log histories with that peer cannot complete.
         self.discard_history_checks(node);
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();
                 peer.want(Wanted::Append);
             }
+            // Witnesses (voters without data) get an entry after the reachable voters with data, which now exclude this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
@@ -135,7 +141,8 @@ impl Group {
             + self.limits.election_priority * self.limits.election_ticks
     }
 
-    /// Whether this is a follower with recent leader contact, on which the next `ticks` ticks would only advance counters.
+    /// Whether the next `ticks` ticks would only advance counters, as on a follower with recent leader contact. The driver may then
+    /// deliver them together, which saves CPU time.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()

@@ -1,12 +1,12 @@
 //! Decides which replicas receive ticks, so that idle groups cost no CPU time.
 //!
-//! | Mode | Replicas | Ticks |
-//! |---|---|---|
-//! | Awake | Those with work, or with heartbeats to send | Every tick |
-//! | Lazy | Followers that only count ticks between their leader's messages | With the next input, or [`LAZY_TICKS`] at a time |
-//! | Quiesced | Those of [idle groups](crate::raft::extensions::quiescence) | None. A timer ends the quiescence period. |
+//! A replica's Raft state machine, its **core**, measures time in ticks. Each replica is in one of three modes:
 //!
-//! The **core** is a replica's Raft state machine. Its API calls quiescence "rest".
+//! - An **awake** replica has work, or heartbeats to send. It receives every tick.
+//! - A **lazy** replica is a follower that only waits for its leader's next message. It receives its missed ticks together, before
+//!   its next input or every [`LAZY_TICKS`] ticks.
+//! - A **quiesced** replica belongs to an [idle group](crate::raft::extensions::quiescence), and receives no ticks until a timer
+//!   or an input wakes it. The core's method names call this state "rest".
 
 use std::collections::BTreeSet;
 
@@ -27,11 +27,12 @@ const LAZY_TICKS: u32 = 4;
 pub(super) struct Clocks {
     /// The groups that receive ticks. The value is true for a lazy replica.
     awake: FxHashMap<GroupId, bool>,
-    /// Pending updates of `awake`, in order. `None` removes the group. Applying them in one batch is faster for the CPU cache.
+    /// Pending updates of `awake`, in order: `Some(is_lazy)` sets a group's mode, and `None` removes the group. Applying them in
+    /// one batch causes fewer CPU cache misses.
     pending_updates: Vec<(GroupId, Option<bool>)>,
-    /// The timers of quiesced replicas. A timer stays when its replica wakes early, and is reused for the next quiescence.
+    /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early, and is then reused.
     timers: BTreeSet<(u64, GroupId)>,
-    /// Peers that have just connected. Each comes with the tick in which this shard's leaders are notified of the connection.
+    /// Peers that have just connected, each with the tick in which this shard's leaders will be notified.
     connected_peers: Vec<(u64, NodeId)>,
 }
 
@@ -98,7 +99,7 @@ impl Clocks {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether a request or a retry is pending. The replica then needs ticks for its timeouts.
+    /// Whether a client's request, a membership call or the retry of a repair is pending. Their timeouts need ticks.
     fn has_pending_request_or_retry(&self) -> bool {
         !(self.proposals.is_empty()
             && self.read_requests.is_empty()
@@ -137,6 +138,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn update_tick_mode(&mut self, turn: &mut Turn<P, R>) {
         // The number of ticks that the core can skip, or 0 if it is not quiesced.
         let quiescence_ticks = self.raft.rest();
+        // A failed snapshot also needs ticks, because it is retried after a delay.
         let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
         if quiescence_ticks == 0 || is_busy {
             let is_lazy = !is_busy
@@ -194,6 +196,7 @@ impl<P, R> Replica<P, R> {
         } else {
             self.raft.step(Input::Tick);
         }
+        // A follower that was quiesced begins a failover if its leader's node has sent nothing for an election timeout.
         self.raft
             .check_leader_silence(&turn.silence.silent, &Input::Tick);
         #[cfg(feature = "scenarios")]
@@ -201,6 +204,7 @@ impl<P, R> Replica<P, R> {
         self.check_invariants(turn);
         // Retry the repair of a failed state, if its wait has ended.
         self.maybe_retry_repair(turn);
+        // Proposals that are held back in favour of other groups age with each tick.
         if let Some(held_proposals) = &mut self.held_proposals {
             held_proposals.ticks += 1;
         }
@@ -262,6 +266,7 @@ impl<P, R> Shard<P, R> {
         // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
         let awake = &mut turn.clocks.awake;
         awake.shrink_to(4 * awake.len());
+        // Leader balancing: the shard asks for the groups that this node should lead, and offers others to its peers.
         self.request_leaderships();
         self.offer_leaderships();
         self.maybe_sweep(); // deletes entries and snapshot files that peers no longer need

@@ -1,19 +1,18 @@
-//! Stops a replica whose data may exist nowhere else, and keeps it until the node has exported that data to a file.
+//! Saves a replica's data to a file (an **export**) before the replica is deleted or overwritten, if no other copy may exist.
 //!
-//! A replica is in **conflict** when it meets a **rival**: a peer with another history of the same group. Replicas compare
-//! histories by their **marks**, the random numbers that leaders draw for their terms (`raft/extensions/lineage.rs`).
+//! The replica stops serving while it waits for its export. There are three cases:
 //!
-//! ```text
-//! removed, and a quorum provably has its data ─▶ deleted
-//! removed without that proof ─▶ applies its whole log ─▶ exported ─▶ deleted
-//! in conflict ─▶ stopped ─ Leave ─▶ applies its whole log ─▶ exported ─▶ deleted
-//! no mark in common with its group ─▶ exported ─▶ follows its group again
-//! ```
-//! A node without exports, such as an embedded engine, keeps a removed or conflicting replica until `Leave` is called. On such a
-//! node, a replica without a common mark follows its group at once.
+//! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
+//!    is exported, and is deleted.
+//! 2. The replica is in **conflict**: it has met a **rival**, a peer with a different history of the same group. It stops until
+//!    `Leave` is called, and then proceeds as in case 1.
+//! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
+//!    It is exported, and then follows its group again.
 //!
-//! A [`Withdrawal`] is the reason why a replica with intact data does not serve. `Kept` means that it waits for its export.
-//! `Uncounted` means that its group has recorded another data directory for this node ([`super::rejoining`]).
+//! An embedded engine may have no exports. It then keeps the replica until `Leave` is called in cases 1 and 2, and skips the export
+//! in case 3.
+//!
+//! A [`Withdrawal`] is the reason why a replica with intact data does not serve. `Kept` means that an export is pending.
 
 use bytes::Bytes;
 
@@ -58,12 +57,13 @@ impl<P, R> Replica<P, R> {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         self.stop_serving(turn, Withdrawal::Kept);
+        // The node's control plane exports the groups in this set.
         turn.supervision.unexported.lock().insert(self.group);
         self.mark_dirty(turn);
         turn.out.wants_turn = true;
     }
 
-    /// Requests the export of a replica that has no mark in common with its group, once all committed entries are applied.
+    /// Requests the export of a replica that cannot verify its history (case 3), once all committed entries are applied.
     pub(super) fn request_export(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
@@ -108,7 +108,8 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Handles the start or the end of a conflict. Also completes a `Leave` on a node without exports.
+    /// Updates the replica when a conflict starts or ends. On a node without exports, also deletes a replica that `Leave` has
+    /// released.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
         // `after_export` returns a membership only while the replica waits for its export and deletion.
         if let Some(reported_membership) = self.raft.after_export() {
@@ -129,7 +130,7 @@ impl<P, R> Replica<P, R> {
 
     /// Stops serving because of a conflict. A replica without client data is deleted and joins the rival's history, if allowed.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        // If the replica has no client data, and a rival has recorded another data directory for it, its disk was wiped.
+        // `Uncounted` means a wiped disk: the replica has no client data, and a rival has recorded another data directory.
         let reason = if self.raft.is_wiped_to_rivals() {
             Withdrawal::Uncounted
         } else {
@@ -153,8 +154,8 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Sets the predicate for "upkeep" commands, which hold no client data. A replica with only such commands may be deleted in
-    /// favour of a rival's history.
+    /// Sets the predicate that recognizes internal commands, which hold no client data. A replica with only such commands has
+    /// nothing to export, so it may be deleted when it meets a rival.
     pub(crate) fn with_no_client_data_predicate(
         mut self,
         has_no_client_data: impl Fn(&Bytes) -> bool + Send + Sync + 'static,

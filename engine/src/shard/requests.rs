@@ -1,9 +1,10 @@
 //! Tracks the proposals and reads of clients until they complete or time out.
 //!
-//! The core knows a request only by its number, and this module maps the numbers to the waiting clients. Reads that arrive
-//! together share one read index request (thesis §6.4), and are served once the resulting index is applied.
+//! The **core**, a replica's Raft state machine, knows a request only by its number. This module maps the numbers to the waiting
+//! clients. Reads that arrive together share one read index request (thesis §6.4), and are served once that index is applied.
 //!
-//! The **core** is a replica's Raft state machine. A **witness** is a voter without data, and refuses all client requests.
+//! A [`Turn`] is the context of one iteration of the shard's event loop, and collects the responses. A **witness** is a voter
+//! without data, and refuses all client requests.
 
 use bytes::Bytes;
 
@@ -123,6 +124,7 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
+        // `transitions` exists only during a membership change, a repair or a move. Each change is `(arrival tick, callback)`.
         while let Some(transitions) = &mut self.transitions
             && let Some(entry) =
                 (transitions.proposed_changes.first_entry()).filter(|e| e.get().0 <= cutoff_tick)
@@ -169,6 +171,7 @@ impl<P, R> Replica<P, R> {
             waiter,
         });
         let bytes = payload.len();
+        // The proposal goes to the core now, or is held back so that this group does not crowd out the others.
         self.pace(turn, Input::Propose { request, payload }, bytes);
     }
 
@@ -237,6 +240,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Starts one read index request for all new reads. On a fast link, they first wait for the open request to complete.
+    /// `overlap` makes that decision from the measured round trips.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.new_reads.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;

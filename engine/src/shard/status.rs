@@ -39,13 +39,14 @@ pub struct GroupStatus {
     pub snapshot: Index,
     /// The members of the group.
     pub membership: Membership,
-    /// Whether the replica is joining, and still waits for the group's state. `membership` is then provisional.
+    /// Whether the replica is a new member that still waits for the group's state. `membership` is then provisional.
     pub is_joining: bool,
     /// Whether the group is [quiesced](crate::raft::extensions::quiescence): it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// The reason why the replica does not serve, if its state or its log has failed. A repair is running, or will be retried.
+    /// The reason why the replica does not serve, if its state or its log has failed. The node tries to repair it automatically.
     pub failure: Option<GroupError>,
-    /// A fingerprint of the replica's state. A request for a quorum recovery includes it, and is refused if it no longer matches.
+    /// A fingerprint of the replica's state. An operator passes it with a request to recover a group that has lost its quorum.
+    /// That request is refused if the state has changed since.
     pub seen: Seen,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -90,7 +91,8 @@ pub struct GroupSummary {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the failure to report. A missing state also counts as a failure while no leader can send a snapshot.
+    /// Returns the failure to report. A replica that has lost its state machine's data needs a snapshot from another node that
+    /// leads. It counts as failed while there is no such leader.
     fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         let is_state_unavailable = raft.log().is_state_missing()
@@ -105,7 +107,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Returns the number of ticks for which the oldest batch of log writes has waited for the disk.
+    /// Returns how many ticks the oldest batch of log writes has waited for the disk. The host uses this to detect a stalled disk.
     pub(crate) fn log_wait_ticks(&self) -> u64 {
         let oldest = self.in_flight.front();
         oldest.map_or(0, |batch| self.turn.ticks - batch.queued_at)

@@ -31,16 +31,17 @@ pub async fn serve(
     let common = &shared.common;
     let writer = Mutex::new(writer);
     let result = tokio::select! {
-        result = take_frames(shared, reader, &writer, incoming, ends) => result,
+        result = receive_frames(shared, reader, &writer, incoming, ends) => result,
         result = send_keepalives(shared, &writer) => result,
+        // The connection ends if the sender is no longer trusted, or if its node id is assigned to another data directory.
         error = common.admission.revoked(&common.credentials, ends.from, &chain) => Err(error),
         error = common.admission.incarnation_mismatch(ends.from, ends.incarnation) => Err(error),
     };
     result.err().unwrap_or(Error::Closed)
 }
 
-/// Responds with `Busy`, because too many connections are open. The offer is read first: closing a connection with unread bytes
-/// causes a TCP reset, which could discard the response.
+/// Responds with `Busy`, because too many connections are open. The sender's first frame is read before that: closing a connection
+/// with unread bytes causes a TCP reset, which could discard the response.
 pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
     let Stream {
         mut reader, writer, ..
@@ -54,7 +55,8 @@ pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
     sent.err().unwrap_or(Error::Busy)
 }
 
-async fn take_frames(
+/// Handles the sender's frames until the connection fails. An `Offer` announces a snapshot, and `Chunk`s carry its bytes.
+async fn receive_frames(
     shared: &Arc<Shared>,
     mut reader: Reader,
     writer: &Mutex<Writer>,
@@ -89,6 +91,7 @@ async fn take_frames(
         let mut response;
         (incoming, response) = on_blocking_thread(shared, incoming, work).await?;
         bytes_received.get_or_create(&label).inc_by(bytes);
+        // The last chunk gets two replies: one at once, and one after `finish` has verified and stored the file.
         while let Some(reply) = &response.reply {
             send_frame(shared, writer, reply).await?;
             if response.then != Then::Finish {
@@ -99,6 +102,7 @@ async fn take_frames(
     }
 }
 
+/// Asks the engine (the transport's observer) whether `from` may send a snapshot of this group.
 async fn is_admitted(shared: &Shared, group: GroupId, from: NodeId) -> bool {
     let observer = shared.common.observer();
     let ask = move || observer.is_some_and(|observer| observer.admits_snapshot(group, from));

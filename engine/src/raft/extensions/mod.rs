@@ -15,7 +15,7 @@
 //! | | [`recovery`] | An operator shrinks a group that has lost its quorum. |
 //! | Thousands of groups | [`quiescence`] | An idle group sends no heartbeats. |
 //! | | [`placement`] | Leaders spread evenly over the nodes. |
-//! | | [`spare_follower`] | Appends that no quorum needs may wait for a batch. |
+//! | | [`spare_follower`] | Appends to a follower that the quorum does not need may be delayed and batched. |
 //! | | [`prefetch`] | The next replica's memory is loaded into the CPU cache ahead of its step. |
 //! | Upgrades | [`formats`] | A group uses a command format only when all members support it. |
 

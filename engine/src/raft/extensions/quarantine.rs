@@ -1,15 +1,15 @@
 //! A quarantined replica: one that may have lost votes or acknowledged entries.
 //!
-//! A replica is quarantined when a log repair has discarded its records, or when its disk was rolled back to an earlier copy. The
-//! node keeps its [incarnation](super::incarnation), the id of its data directory, because its other groups may be intact. Its
-//! peers therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not campaign,
-//! and acknowledges no entries. It does not respond to heartbeats either, because a response asserts that it knows no newer term.
+//! A replica is quarantined when an operator's repair of a corrupt log has discarded its records, or when its disk was rolled
+//! back to an earlier copy. The node keeps the [id of its data directory](super::incarnation), as its other groups may be intact.
+//! Its peers therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not
+//! campaign, and acknowledges no entries. It ignores heartbeats too, because a response asserts that it knows no newer term.
 //!
 //! `Group::is_lost` reports this state. The replica leaves the group, and joins again:
 //!
 //! 1. It requests a [barrier](super::barrier): a current commit index, which a quorum confirms.
 //! 2. It proposes its own removal, on the condition that the membership has not changed after that index.
-//! 3. It sends `MembershipRequest` until a quorum of the remaining members has applied the removal.
+//! 3. It sends `MembershipRequest` until a quorum of the remaining members has confirmed the removal with a *removal notice*.
 //! 4. Its node deletes it, and joins with a new replica ([`super::joining`]).
 //!
 //! A snapshot alone would not repair the replica:
@@ -22,10 +22,10 @@
 //! that change, and thus with all committed entries that the replica has acknowledged. A lost vote cannot elect a second leader in
 //! one term either, because that same member would have to vote for both.
 //!
-//! The replica may have left and rejoined earlier, and lost the record of that. It therefore accepts a removal notice only from a
-//! member that has applied the log up to the barrier, which covers the latest rejoin.
+//! The replica may have left and rejoined before, and forgotten that. A lagging member could then report that earlier removal. A
+//! notice therefore counts only if its sender has applied the log up to the barrier, which covers the latest rejoin.
 //!
-//! The condition in step 2 keeps the proposal from outliving the replica, because a rejoin always has a later index. Otherwise:
+//! The condition in step 2 makes the proposal invalid after a rejoin, because the rejoin changes the membership. Otherwise:
 //!
 //! 1. A copy of the proposal is delayed in the network.
 //! 2. The replica is removed, and joins again.
@@ -42,7 +42,7 @@ use crate::raft::message::Scope;
 use crate::raft::rpc::{Rpc, Sender};
 use crate::types::{Index, NodeId, Term};
 
-/// The replica proposes its removal again once in this many rounds of membership requests.
+/// The replica repeats the proposal of its removal after this many rounds of membership requests.
 ///
 /// The node may have been added again before a quorum's removal notices arrived. No further notice would come then.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
@@ -61,7 +61,7 @@ pub(in crate::raft) struct Quarantine {
 }
 
 impl Group {
-    /// Quarantines the replica, because the leader has proved that it lacks entries that it has acknowledged.
+    /// Quarantines the replica because its disk was rolled back: the leader has proved that acknowledged entries are missing.
     ///
     /// `reported` is the leader's membership.
     pub(in crate::raft) fn on_rollback(&mut self, reported: &Membership) {
@@ -73,6 +73,7 @@ impl Group {
             rejoin_member: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
+        // The barrier request gets a random nonce, which identifies its responses.
         let barrier = Barrier::new(self.rng.random(), None);
         self.lifecycle.await_membership(barrier, Some(quarantine));
         self.add_contacts(reported.configuration().all());
@@ -84,7 +85,7 @@ impl Group {
         self.lifecycle.quarantine_mut()?.rejoin_member.take()
     }
 
-    /// Whether this replica is quarantined, and a peer with this applied index may have missed its latest rejoin.
+    /// Whether a peer's removal notice may be outdated: this replica is quarantined, and the peer is behind the barrier.
     pub(in crate::raft) fn may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
@@ -105,6 +106,7 @@ impl Group {
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
+                // A quarantined replica cannot tell whether the sender's log covers its own.
                 self.on_membership_report(
                     from,
                     term,
