@@ -1,4 +1,5 @@
-//! Tracks the groups that this node leads, so that only the leader proposes a state machine's time-driven commands.
+//! Tracks the groups that this node leads. A state machine needs this for commands that a timer triggers, such as the expiry of a
+//! lease, because only the leader should propose them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,8 +25,8 @@ impl Leading {
         self.0.lock().get(&group).copied()
     }
 
-    /// Resets the start of every leadership to the current time. Call this after a period in which clients could not reach
-    /// this node, so that timeouts that are measured from that start begin again.
+    /// Resets the start of every leadership to the current time, which restarts all timeouts that are measured from it. Call this
+    /// after a period in which clients could not reach this node.
     pub fn begin_anew(&self) {
         let now = Instant::now();
         self.0.lock().values_mut().for_each(|since| *since = now);
@@ -36,7 +37,7 @@ impl Leading {
         for event in events {
             match event {
                 GroupEvent::LeaderUpdated { group, leader, .. } if *leader == Some(node) => {
-                    self.0.lock().insert(*group, Instant::now()); // also in another term
+                    self.0.lock().insert(*group, Instant::now()); // a re-election in a new term also restarts the time
                 }
                 GroupEvent::LeaderUpdated { group, .. } | GroupEvent::Left { group } => {
                     self.0.lock().remove(group);

@@ -1,7 +1,7 @@
 //! A queue that stores its first item inline.
 //!
 //! A replica has several queues, and on a node with thousands of groups most of them hold at most one item. On the heap, each
-//! would cost a cache miss at every visit, and an allocation whenever its group leaves quiescence.
+//! would cost a cache miss at every access, and an allocation whenever its idle group becomes active.
 
 use std::collections::VecDeque;
 use std::ops::Index;

@@ -1,4 +1,7 @@
-//! Finds all corrupt regions of a log, by a walk over its segments that resumes at the next valid header after each one.
+//! Finds all corrupt regions of a log. A walk reads the segments in order, and resumes at the next valid header after each region.
+//!
+//! The result is the input of a *repair*, which an operator runs. A repair records each region as a *hole*, a part of the log that
+//! recovery skips from then on ([`crate::repair_file`]).
 //!
 //! ```text
 //! segment 5  | 7 batch | 8 ?????????? | 9 header, block damaged | 10 batch | zeros
@@ -6,9 +9,9 @@
 //! segment 6  | 11 ????? | 12 batch | torn
 //!                         ▲ the sequence numbers show how many batches are missing
 //! ```
-//! A header has a checksum of its own, seeded with the segment's id and the directory's random incarnation. A valid header
-//! therefore always marks the start of a batch. All batches up to the highest `synced_through` of any header must be intact.
-//! Later batches may be torn.
+//! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. A valid header therefore
+//! always marks the start of a batch. Its field `synced_through` is the newest batch that was durable when it was written. All
+//! batches up to the highest such value must be intact. Later batches may be torn (partly written).
 
 use std::collections::BTreeMap;
 
@@ -27,11 +30,12 @@ pub(crate) struct DamagedRegion {
     pub(crate) damage: Damage,
 }
 
-/// The sequence numbers of the last readable batches that appended to a group, which fixes the end of its log, and
-/// that removed it.
+/// The last readable batches that changed a group. A repair uses them to decide whether a lost batch can still affect that group.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Evidence {
+    /// The sequence number of the last batch that appended to the group, or 0 if there is none.
     pub(crate) appended_in: u64,
+    /// The sequence number of the last batch that removed the group, or 0 if there is none.
     pub(crate) removed_in: u64,
 }
 
@@ -46,13 +50,14 @@ struct FoundHeader {
 /// The state of a walk over all segments.
 pub(crate) struct Walk<'a> {
     scanner: &'a Scanner<'a>,
-    known: &'a Repairs,
-    /// The segments that are needed, in order.
+    /// The earlier repairs, whose holes the walk skips.
+    earlier_repairs: &'a Repairs,
+    /// The segments that the log still needs, in order.
     ids: Vec<SegmentId>,
     /// All valid headers, in log order.
     headers: Vec<FoundHeader>,
     /// All batches up to this sequence number are known to have been durable.
-    proven_through: u64,
+    durable_through: u64,
     /// The sequence number of the last batch that the walk has passed.
     last: Option<u64>,
     findings: Findings,
@@ -61,6 +66,7 @@ pub(crate) struct Walk<'a> {
 /// The result of a walk.
 #[derive(Default)]
 pub(crate) struct Findings {
+    /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
     /// The sequence number of the last batch, or 0 if there is none.
     pub(crate) end: u64,
@@ -71,7 +77,7 @@ pub(crate) struct Findings {
 }
 
 impl<'a> Walk<'a> {
-    pub(crate) fn new(scanner: &'a Scanner<'a>, known: &'a Repairs) -> Result<Self, Error> {
+    pub(crate) fn new(scanner: &'a Scanner<'a>, earlier_repairs: &'a Repairs) -> Result<Self, Error> {
         let all = scanner.segment_ids()?;
         let mut headers = Vec::new();
         for &id in &all {
@@ -80,7 +86,7 @@ impl<'a> Walk<'a> {
             reader.check_read()?;
         }
         let oldest = headers.iter().map(|seen| seen.header.oldest);
-        let oldest = oldest.max().unwrap_or_default().max(known.oldest());
+        let oldest = oldest.max().unwrap_or_default().max(earlier_repairs.oldest());
         let ids: Vec<_> = all.into_iter().filter(|id| *id >= oldest).collect();
         for (id, expected) in ids.iter().zip(oldest.0.max(1)..) {
             if id.0 != expected && !headers.is_empty() {
@@ -88,15 +94,15 @@ impl<'a> Walk<'a> {
                 return Err(Error::MissingSegment { segment });
             }
         }
-        let proven_through = headers.iter().map(|seen| seen.header.synced_through);
-        let proven_through = proven_through.max().unwrap_or(0).max(known.through());
+        let durable_through = headers.iter().map(|seen| seen.header.synced_through);
+        let durable_through = durable_through.max().unwrap_or(0).max(earlier_repairs.through());
         headers.retain(|seen| seen.segment >= oldest);
         Ok(Self {
             scanner,
-            known,
+            earlier_repairs,
             ids,
             headers,
-            proven_through,
+            durable_through,
             last: None,
             findings: Findings {
                 oldest,
@@ -126,7 +132,7 @@ impl<'a> Walk<'a> {
     /// Examines the batch or corrupt region at `offset`. Returns the next offset, or `None` if the segment ends here.
     fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
         let segment = reader.generation.segment;
-        let found = reader.find_at(offset, self.known);
+        let found = reader.find_at(offset, self.earlier_repairs);
         let is_next = |sequence| self.last.is_none_or(|last| sequence == last + 1);
         let damage = match found {
             Ok(Region::Batch(batch)) if is_next(batch.header.sequence) => {
@@ -160,12 +166,13 @@ impl<'a> Walk<'a> {
             (seen.segment, seen.offset) >= here && Some(seen.header.sequence) >= expected
         });
         let next = next.copied();
+        // If no batch has been read yet, the first lost batch is the one with the next valid header, or the one before it.
         let first_lost = expected.or_else(|| {
             let seen = next?;
             let is_here = (seen.segment, seen.offset) == here;
             Some(seen.header.sequence - u64::from(!is_here))
         });
-        if first_lost.is_none_or(|first| first > self.proven_through) {
+        if first_lost.is_none_or(|first| first > self.durable_through) {
             return Ok(None); // the end of the log, perhaps torn
         }
         let Some((loss, end)) = self.loss(reader, offset, &damage, next)? else {
@@ -213,7 +220,7 @@ impl<'a> Walk<'a> {
             let loss = Loss::Bytes {
                 end: length,
                 first_sequence,
-                next_sequence: self.proven_through + 1,
+                next_sequence: self.durable_through + 1,
             };
             return Ok(Some((loss, length)));
         };
@@ -229,31 +236,34 @@ impl<'a> Walk<'a> {
         if next_segment == segment {
             let batch_end = (offset + header.padded_bytes()).min(length);
             return match (next_offset == offset, header.sequence == first_sequence) {
+                // The header at `offset` is valid and in sequence, but the batch's items are corrupt. The whole batch is lost.
                 (true, true) if damage.blocks.is_empty() => bytes(batch_end, first_sequence + 1),
+                // Only some blocks of entries in this batch are corrupt.
                 (true, true) => {
                     let mut offsets = damage.blocks.clone();
-                    if let Some(Loss::Blocks { offsets: known }) =
-                        self.known.loss_at(segment, offset)
+                    if let Some(Loss::Blocks { offsets: known_offsets }) =
+                        self.earlier_repairs.loss_at(segment, offset)
                     {
-                        offsets.extend(known);
+                        offsets.extend(known_offsets);
                     }
                     Ok(Some((Loss::Blocks { offsets }, batch_end)))
                 }
-                // Batches are missing, but no corrupt bytes exist that could have held them.
+                // The header skips sequence numbers, but no corrupt bytes precede it that could have held those batches.
                 (true, false) => Err(Error::Corrupt {
                     segment,
                     offset,
                     groups: damage.groups.clone(),
                 }),
+                // All bytes up to the next valid header are lost.
                 (false, _) => bytes(next_offset, header.sequence),
             };
         }
-        let is_neighbour = next_segment == segment.next() && next_offset == 0;
-        if offset > 0 && (!is_neighbour || header.sequence == first_sequence) {
+        let starts_next_segment = next_segment == segment.next() && next_offset == 0;
+        if offset > 0 && (!starts_next_segment || header.sequence == first_sequence) {
             // The segment ends here. Any missing batches are attributed to the start of the next segment.
             return Ok(None);
         }
-        let next_sequence = if is_neighbour {
+        let next_sequence = if starts_next_segment {
             header.sequence
         } else {
             first_sequence

@@ -1,23 +1,27 @@
 //! Recovery: rebuilds the index from the segments, and distinguishes a torn tail from corruption.
 //!
 //! ```text
-//! segments  … | 5 full ▏end | 6 batch batch ▏torn      | 7 prepared, empty |
-//!               segment 6 continues with the next        no later header proves it durable:
-//!               sequence number: nothing is missing      it is discarded
+//! segments  … | 5 full ▏end | 6 batch batch ▏torn      | 7 preallocated, empty |
 //! ```
+//! The log is a series of *segment* files, which hold numbered *batches*. Each batch starts with a header. Here segment 6
+//! continues with the next sequence number after segment 5, so nothing is missing. Its last batch is torn, and is discarded.
+//!
+//! After corruption, an operator can run a *repair* ([`crate::repair_file`]). It records the corrupt regions as *holes*, which
+//! recovery skips. It also *quarantines* the affected groups, which discards their entries so that they get them from their peers.
+//!
 //! Rules:
 //! - Batch sequence numbers have no gaps. The first invalid batch ends its segment, and the next segment must continue with
 //!   exactly the next sequence number.
-//! - An invalid batch is a **torn tail** only if no valid header after it records that it was synced. Each header records that of
-//!   all earlier batches, so a flipped bit in the middle never silently shortens the log (FAST'18, "Protocol-Aware Recovery").
+//! - Each header records the newest batch that was synced before it. An invalid batch is a **torn tail** only if no later header
+//!   shows that it was synced. A flipped bit therefore never silently shortens the log (FAST'18, "Protocol-Aware Recovery").
 //!   Any other invalid batch is **corruption**: recovery reports its location, fails, and changes nothing in the directory.
 //! - The last batch has no later header, so recovery discards it if it is invalid. To protect it, the log appends an empty batch
 //!   after one idle second, and at a clean shutdown.
 //! - A file is synced and dropped from the page cache before it is read. Otherwise: 1. a process dies between a write and its
 //!   sync, or after a failed sync; 2. the next process reads the batch from the page cache and relies on it; 3. power fails, and
 //!   the batch has never reached the disk.
-//! - A segment with an index file is not read. After a clean shutdown, the log ends where its last index file ends, and any
-//!   bytes in later prepared segments were never part of the log.
+//! - A segment with an *index file* (a summary of its batches) is not read. After a clean shutdown, the log ends where its last
+//!   index file ends, and any bytes in later, preallocated segments were never part of the log.
 //! - The newest header names the oldest needed segment, but corruption may hide that header. If a segment seems to be missing,
 //!   recovery therefore reads all headers of all segments, and uses the highest value. Otherwise: 1. a page of the active segment
 //!   becomes corrupt; 2. the batches before it require segment 3, which has been freed since; 3. the error asks the operator to
@@ -42,14 +46,16 @@ use crate::segment_reader::{Region, SegmentReader};
 
 /// The result of scanning a log directory.
 pub(crate) struct Scan {
+    /// The state of each group, and the locations of its entries.
     pub(crate) index: Index,
     /// The segments in use, the active one last; empty in a new directory.
     pub(crate) table: SegmentTable,
     pub(crate) last_sequence: u64,
+    /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
-    /// The last batch has items, and no later batch proves that it was durable.
+    /// Whether the last batch has items. No later header proves that it is durable, so an empty batch must follow it.
     pub(crate) is_tail_unproven: bool,
-    /// Segments that the last batch no longer needs.
+    /// Segments before `oldest`, which the log no longer needs.
     pub(crate) dead: Vec<SegmentId>,
     /// Segments after the active one, all empty.
     pub(crate) empty: Vec<SegmentId>,
@@ -71,24 +77,24 @@ pub(crate) struct IndexedSegment {
     pub(crate) is_stored: bool,
 }
 
-/// The maximum number of rebuilt index files that are kept in memory to be written. The next start scans the other
-/// segments again.
+/// The maximum number of rebuilt index files that are kept in memory until they are written. Older segments get no index file, so
+/// the next start scans them again.
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
-    /// Adds the next segment, and frees the contents of index files that are already on disk or exceed the limit.
-    fn begin(&mut self, next: IndexedSegment) {
+    /// Adds the next segment to `index_files`. To save memory, it frees the contents that are already on disk or exceed the limit.
+    fn begin_segment(&mut self, next: IndexedSegment) {
         if let Some(last) = self.index_files.last_mut()
             && last.is_stored
         {
             last.index_file = IndexFile::default();
         }
-        if let Some(too_many) = self
+        if let Some(over_limit) = self
             .index_files
             .len()
             .checked_sub(MAX_UNWRITTEN_INDEX_FILES)
         {
-            self.index_files[too_many].index_file = IndexFile::default();
+            self.index_files[over_limit].index_file = IndexFile::default();
         }
         self.index_files.push(next);
     }
@@ -97,6 +103,7 @@ impl Scan {
 /// Reads the segments of a log, without changing them.
 pub(crate) struct Scanner<'a> {
     pub(crate) disk: &'a dyn Disk,
+    /// The random id of the log's directory, which seeds the checksums.
     pub(crate) incarnation: u64,
     pub(crate) access: Access,
     /// Whether index files are read instead of their segments. Tools that verify every byte ignore them.
@@ -131,6 +138,7 @@ impl Scanner<'_> {
         Ok(ids)
     }
 
+    /// Opens a segment for reading. With write access, it first syncs the file and drops it from the page cache.
     pub(crate) fn load(&self, id: SegmentId) -> Result<SegmentReader, Error> {
         let file = self.disk.open(&id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
@@ -153,14 +161,14 @@ impl Scanner<'_> {
     fn has_header_at(&self, id: SegmentId, offset: u64) -> Result<bool, Error> {
         let mut page = vec![0; to_usize(PAGE_BYTES)];
         let read = self.disk.open(&id.file_name()).and_then(|file| {
-            let is_there = file.len()? >= offset + PAGE_BYTES;
-            if is_there {
+            let page_exists = file.len()? >= offset + PAGE_BYTES;
+            if page_exists {
                 file.read_exact_at(&mut page, offset)?;
             }
-            Ok(is_there)
+            Ok(page_exists)
         });
-        let is_there = read.map_err(Error::io("reading a segment"))?;
-        Ok(is_there && Header::decode(&page, self.generation(id)).is_some())
+        let page_exists = read.map_err(Error::io("reading a segment"))?;
+        Ok(page_exists && Header::decode(&page, self.generation(id)).is_some())
     }
 
     /// Scans the whole log. Fails on corruption that no repair covers, and on a gap in a group's entries.
@@ -215,6 +223,7 @@ impl Scanner<'_> {
                 scan.is_closed = false; // the log continued, although the index file says that it was closed
             }
             let is_first = end.is_none();
+            // The index file replaces the segment only if it continues the log, and no batch follows the ones that it lists.
             if let Some(stored) = self.index_file(id, &scan.repairs)
                 && scan.empty.is_empty()
                 && is_next(&scan, stored.index_file.first_sequence(), is_first)
@@ -255,6 +264,7 @@ impl Scanner<'_> {
         is_used.then(|| IndexFile::load(self.disk, self.generation(id)))?
     }
 
+    /// Returns the checksum seed for a segment.
     fn generation(&self, segment: SegmentId) -> Generation {
         Generation {
             incarnation: self.incarnation,
@@ -286,7 +296,7 @@ impl Scanner<'_> {
         }
         scan.is_closed = stored.ending == Ending::Closed;
         let offset = stored.index_file.end();
-        scan.begin(IndexedSegment {
+        scan.begin_segment(IndexedSegment {
             segment: id,
             index_file: stored.index_file,
             is_stored: true,
@@ -332,11 +342,11 @@ impl Scanner<'_> {
                 return Ok((Some(oldest.max(repairs.oldest())), Some(reader)));
             }
         }
-        let is_known = !repairs.list.is_empty();
-        Ok((is_known.then(|| repairs.oldest()), None))
+        let has_repairs = !repairs.list.is_empty();
+        Ok((has_repairs.then(|| repairs.oldest()), None))
     }
 
-    /// Returns the highest `oldest` of all valid headers, including those of corrupt batches.
+    /// Returns the oldest needed segment, as the highest value that any valid header names. Headers of corrupt batches count too.
     fn oldest_of_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
         let mut oldest = None;
         for id in ids {
@@ -348,8 +358,8 @@ impl Scanner<'_> {
         Ok(oldest)
     }
 
-    /// Applies a segment's batches to `scan`, and returns where the log ends so far. The flag is false if this is the
-    /// first segment and it has no valid batch.
+    /// Applies a segment's batches to `scan`, and returns where the log ends so far. `before` is the previous end, or `None`
+    /// for the first segment. The flag is false if this is the first segment and it has no valid batch.
     fn scan_segment(
         &self,
         scan: &mut Scan,
@@ -372,6 +382,7 @@ impl Scanner<'_> {
                 break Damage::new("batch out of sequence");
             }
             if offset == 0 && !scan.empty.is_empty() {
+                // An empty segment precedes this one, so the log has a gap.
                 return Err(corrupt(before.expect("there are segments before")));
             }
             if is_first {
@@ -429,7 +440,7 @@ fn new_segment(reader: &SegmentReader, first_sequence: u64) -> Segment {
 fn apply(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
     if offset == 0 {
         let segment = new_segment(reader, found.first_sequence());
-        scan.begin(IndexedSegment {
+        scan.begin_segment(IndexedSegment {
             segment: segment.id,
             index_file: IndexFile::default(),
             is_stored: false,

@@ -1,7 +1,7 @@
 //! Lets callers wait until a batch is durable. Each caller sleeps on a futex word, and is woken once.
 //!
-//! The writer wakes all callers of a batch itself. That time is not lost, because the next batch fills meanwhile. Letting the
-//! callers wake each other instead would cost latency and CPU time.
+//! The log's writer wakes all callers of a batch itself. This does not reduce throughput, because the next batch fills meanwhile.
+//! Letting the callers wake each other instead would cost latency and CPU time.
 
 use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 
@@ -9,7 +9,7 @@ use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 ///
 /// About half of the callers wait for the batch in flight, and the others for the next one. Even and odd sequence numbers have
 /// separate futex words, so that batch n - 1 does not wake the callers of batch n. Each word holds twice the newest durable
-/// sequence number of its parity. Its lowest bit is set when the log is fenced.
+/// sequence number of its parity. The word's lowest bit is set when the log is fenced (see [`Fenced`]).
 #[derive(Debug, Default)]
 pub(crate) struct DurableSignal {
     words: [AtomicU32; 2],
@@ -30,7 +30,7 @@ impl DurableSignal {
         signal
     }
 
-    /// Returns a batch's word, and the value that it has when that batch is the newest durable one. Sequence numbers
+    /// Returns a batch's futex word, and the value that the word has when that batch is the newest durable one. Sequence numbers
     /// wrap at 2^31, which is safe because no caller sleeps for that many batches.
     fn word(&self, sequence: u64) -> (&AtomicU32, u32) {
         let low = u32::try_from(sequence & 0x7fff_ffff).expect("31 bits");
@@ -57,8 +57,9 @@ impl DurableSignal {
         let (word, wanted) = self.word(sequence);
         loop {
             let value = word.load(Ordering::Acquire);
-            let behind = wanted.wrapping_sub(value & !1);
-            if behind == 0 || behind > u32::MAX / 2 {
+            // The difference wraps around. A result in the upper half of the range means that the word is already past `wanted`.
+            let distance = wanted.wrapping_sub(value & !1);
+            if distance == 0 || distance > u32::MAX / 2 {
                 return Ok(());
             }
             if value & 1 == 1 {

@@ -1,9 +1,10 @@
-//! Delays messages that no client waits for, so that they share a frame and the peer's fsync with other messages.
+//! Delays messages that no client waits for, so that several messages share one frame and one fsync on the peer.
 //!
-//! | Deferred message | Is sent with |
-//! |---|---|
-//! | An append with entries, and its group's later appends | An urgent message of that group, or one that makes the peer sync |
-//! | Any other | The next frame |
+//! A deferred message waits in one of two places:
+//!
+//! - A message that makes the peer sync its log is **held** outside the send queue, and so are its group's later appends. Held
+//!   messages are released by an urgent message that belongs to one of their groups, or that makes the peer sync anyway.
+//! - Any other message enters the send queue, and is sent with the next frame.
 //!
 //! No message waits longer than [`DELAY`]. The first one after an idle period is sent at once, because another message is
 //! unlikely to follow in time.
@@ -19,21 +20,24 @@ use crate::queue::{Lane, LaneFull, Queue};
 
 /// The maximum delay of a deferred message.
 const DELAY: Duration = Duration::from_millis(10);
-/// The limits for held appends. A larger batch justifies its own fsync, and is sent at once.
-const MAX_APPENDS: usize = 32;
-const MAX_BYTES: usize = 32 << 10;
+/// The limits for held messages. A larger batch justifies its own fsync, and is sent at once.
+const MAX_HELD_MESSAGES: usize = 32;
+const MAX_HELD_BYTES: usize = 32 << 10;
 
 /// The deferred messages of one connection.
 #[derive(Default)]
 pub(crate) struct Deferral {
-    appends: Vec<Item>,
+    /// The held messages, oldest first.
+    held: Vec<Item>,
+    /// The total size of `held`.
     bytes: usize,
-    /// When the oldest of `appends` was deferred, and when the oldest deferred message in the queue was.
+    /// When the oldest held message was deferred.
     held_since: Option<Instant>,
+    /// When the oldest deferred message in the send queue was deferred.
     queued_since: Option<Instant>,
-    /// When the last message was deferred. While this is set, the connection's task has a timer.
-    newest: Option<Instant>,
-    /// The queue has a message that cannot wait.
+    /// When the last message was deferred, or `None` after an idle period. While this is set, the connection's task has a timer.
+    last_deferred_at: Option<Instant>,
+    /// Whether the send queue has a message that cannot wait.
     is_due: bool,
 }
 
@@ -45,7 +49,7 @@ impl Deferral {
 
     /// Returns when [`Self::on_timer`] must be called. A later message never makes that time earlier.
     pub fn deadline(&self) -> Option<Instant> {
-        let times = [self.held_since, self.queued_since, self.newest];
+        let times = [self.held_since, self.queued_since, self.last_deferred_at];
         times.into_iter().flatten().min().map(|since| since + DELAY)
     }
 
@@ -70,9 +74,9 @@ impl Deferral {
         now: Instant,
     ) -> Result<(), LaneFull> {
         let bytes = self.bytes + weight(&item.message);
-        let is_first = self.newest.replace(now).is_none();
-        let is_full = self.appends.len() >= MAX_APPENDS
-            || bytes + queue.bytes() > MAX_BYTES.min(config.queue_bytes);
+        let is_first = self.last_deferred_at.replace(now).is_none();
+        let is_full = self.held.len() >= MAX_HELD_MESSAGES
+            || bytes + queue.bytes() > MAX_HELD_BYTES.min(config.queue_bytes);
         if is_first || is_full {
             return self.push_urgent(item, queue, config);
         }
@@ -80,7 +84,7 @@ impl Deferral {
         if needs_sync(&item.message) || (is_data && self.holds_group_of(&item)) {
             self.held_since.get_or_insert(now);
             self.bytes = bytes;
-            self.appends.push(item);
+            self.held.push(item);
             return Ok(());
         }
         self.queued_since.get_or_insert(now);
@@ -88,12 +92,12 @@ impl Deferral {
     }
 
     pub fn on_timer(&mut self, queue: &mut Queue, now: Instant) {
-        let is_over = |since: Instant| now >= since + DELAY;
-        if self.held_since.is_some_and(is_over) {
+        let has_expired = |since: Instant| now >= since + DELAY;
+        if self.held_since.is_some_and(has_expired) {
             self.release(queue);
         }
-        self.is_due |= self.queued_since.is_some_and(is_over);
-        self.newest.take_if(|newest| is_over(*newest));
+        self.is_due |= self.queued_since.is_some_and(has_expired);
+        self.last_deferred_at.take_if(|at| has_expired(*at));
     }
 
     /// Adds about one frame of messages to `items`, if one is due.
@@ -105,11 +109,12 @@ impl Deferral {
     }
 
     fn holds_group_of(&self, item: &Item) -> bool {
-        self.appends.iter().any(|held| held.group == item.group)
+        self.held.iter().any(|other| other.group == item.group)
     }
 
+    /// Moves all held messages to the send queue, and makes a frame due.
     fn release(&mut self, queue: &mut Queue) {
-        for item in self.appends.drain(..) {
+        for item in self.held.drain(..) {
             queue.push_data(item);
         }
         self.bytes = 0;
@@ -144,7 +149,7 @@ mod tests {
     struct Sender {
         deferral: Deferral,
         queue: Queue,
-        /// A message's term is its number.
+        /// The number of messages pushed so far. Each message carries its own number as its term, which identifies it.
         count: u64,
     }
 
@@ -189,9 +194,10 @@ mod tests {
     }
 
     #[test]
-    fn entries_wait_for_a_sync_or_for_their_group() {
+    fn held_entries_are_sent_with_an_urgent_append_or_an_urgent_message_of_their_group() {
         let (mut sender, deferred) = (Sender::default(), Some(Instant::now()));
-        for (group, kind, at, leaving) in [
+        // Each row pushes one message, which is urgent if `at` is `None`, and lists the messages that are then sent.
+        for (group, kind, at, expected_numbers) in [
             (1, Kind::Entries, deferred, &[0][..]),
             (1, Kind::Entries, deferred, &[]),
             (1, Kind::Commit, deferred, &[]),
@@ -203,13 +209,13 @@ mod tests {
         ] {
             sender.push(group, kind, at);
             let numbers: Vec<_> = sender.frame().iter().map(|item| item.term.0).collect();
-            assert_eq!(numbers, leaving);
+            assert_eq!(numbers, expected_numbers);
         }
     }
 
-    /// As in the connection's task, a running timer is never moved.
+    /// The test drives the timer as the connection's task does: a running timer is never moved.
     #[test]
-    fn each_message_leaves_once_in_order_and_in_time() {
+    fn each_message_is_sent_once_in_order_and_before_its_deadline() {
         for seed in 0..200 {
             let (mut rng, mut sender) = (SmallRng::seed_from_u64(seed), Sender::default());
             let (load, urgency) = (rng.random::<f64>().powi(3), rng.random::<f64>().powi(3));
@@ -222,6 +228,7 @@ mod tests {
                 if step < 500 && rng.random_bool(load) {
                     let (group, kind) = (rng.random_range(0..4), rng.random_range(0..3));
                     let at = (!rng.random_bool(urgency)).then_some(now);
+                    // The fields are the group and lane (true for control), the message's number, and its deadline.
                     waiting.push((
                         (group, kind == 2),
                         sender.count,
@@ -243,7 +250,7 @@ mod tests {
                 }
                 timer = timer.or(sender.deferral.deadline());
                 assert!(waiting.iter().all(|sent| sent.2 > now), "seed {seed}");
-                assert!(sender.deferral.bytes <= MAX_BYTES);
+                assert!(sender.deferral.bytes <= MAX_HELD_BYTES);
             }
             assert_eq!(timer, None, "an idle connection has no timer");
         }

@@ -16,7 +16,7 @@ pub enum Error {
     /// The caller's configuration is invalid.
     #[error("transport: {0}")]
     Config(&'static str),
-    /// Another process listens there, or the address is not this machine's.
+    /// The address cannot be bound, because it is in use or does not belong to this machine.
     #[error("cannot listen on {address}: {source}")]
     Bind {
         address: String,
@@ -62,7 +62,7 @@ pub enum Error {
     /// A frame's header and messages do not match their checksum.
     #[error("frame checksum mismatch")]
     Checksum,
-    /// A block's bytes are damaged.
+    /// A block of log entries in a frame is corrupt.
     #[error("damaged block in a frame: {0}")]
     Block(#[from] BlockError),
     /// The peer has another major protocol version.
@@ -83,11 +83,12 @@ pub enum Error {
     /// The node is on the list of refused nodes.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
-    /// This node is enrolled in a directory, and the peer is not enrolled in the same one under its incarnation.
+    /// The cluster's metadata binds each node id to one data directory, and the peer does not match that record. See
+    /// [`multiraft_engine::enrolment`].
     #[error(transparent)]
     NotAdmitted(#[from] multiraft_engine::enrolment::NotAdmitted),
-    /// Another process is connected with this node id. After a power loss, the former process counts as connected until its
-    /// connection times out.
+    /// Another process is connected with this node id. This also happens briefly after a power loss, because the former process
+    /// counts as connected until its connection times out.
     #[error(
         "another process is connected as node {0}: if this lasts, its id or its data directory was copied; stop the copy"
     )]
@@ -150,7 +151,7 @@ impl Error {
         )
     }
 
-    /// Whether the error shows that the peer is down or unreachable, as opposed to sending invalid bytes.
+    /// Whether the error shows that the peer is down or unreachable. A peer that sends invalid bytes is not down.
     pub(crate) fn means_down(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Closed | Self::Silent)
     }

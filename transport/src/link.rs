@@ -6,8 +6,11 @@
 //!    ▲                               │
 //!    └──── disconnect(generation n) ─┘     a disconnect of an older generation is ignored
 //! ```
-//! Each transition is atomic, and the observer is notified under the same lock. An ending connection therefore cannot close the
-//! queue of its successor, and the observer sees the events of the two in order.
+//! Each transition is atomic, and the observer (the receiver of connection events) is notified under the same lock. An ending
+//! connection therefore cannot close the queue of its successor, and the observer sees the events of both in order.
+//!
+//! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its address and
+//! asks to be dialled. A link thus learns addresses from introductions, and from the memberships of this node's groups.
 //!
 //! A link exists while an address is known or a connection is up. [`crate::links`] creates and removes links.
 
@@ -128,8 +131,8 @@ struct Connection {
     deferral: Deferral,
     queue_bytes: Gauge,
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
-    /// Wakes the connection's task.
-    filled: Arc<Notify>,
+    /// Wakes the connection's task when it has a frame to send, or a timer to set.
+    wake_task: Arc<Notify>,
 }
 
 impl Connection {
@@ -195,12 +198,12 @@ impl Link {
         }
     }
 
-    /// Replaces the addresses that the memberships of this node's groups name for the peer.
+    /// Sets the peer's *named* addresses: those that the memberships of this node's groups list for it.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }
 
-    /// Removes the named addresses, because the peer has left all groups of this node.
+    /// Removes the named addresses (see [`Self::name`]), because the peer has left all groups of this node.
     pub fn forget(&self) {
         self.state.lock().addresses.name(Vec::new());
     }
@@ -218,11 +221,11 @@ impl Link {
     fn update_addresses(&self, change: impl FnOnce(&mut State)) -> Seek {
         let mut state = self.state.lock();
         change(&mut state);
-        let begins = !state.has_dial_task && state.addresses.next().is_some();
-        state.has_dial_task |= begins;
+        let starts_task = !state.has_dial_task && state.addresses.next().is_some();
+        state.has_dial_task |= starts_task;
         drop(state);
         self.changed.notify_waiters();
-        if begins { Seek::Begin } else { Seek::Nothing }
+        if starts_task { Seek::Begin } else { Seek::Nothing }
     }
 
     /// Whether the peer is known only from an introduction.
@@ -230,7 +233,7 @@ impl Link {
         self.state.lock().addresses.is_only_introduced()
     }
 
-    /// Whether a group names the peer. Any node can introduce itself.
+    /// Whether the membership of a group lists the peer. An introduction does not count, because any node can send one.
     pub fn is_named(&self) -> bool {
         self.state.lock().addresses.is_named()
     }
@@ -258,8 +261,8 @@ impl Link {
         let state = self.state.lock();
         let current = state.connection.iter().map(|up| &up.address);
         let mut all: Vec<PeerAddress> = current.cloned().collect();
-        let enrolled = self.common.admission.book.best(self.node);
-        for address in enrolled.iter().chain(state.addresses.all()) {
+        let from_address_book = self.common.admission.book.best(self.node);
+        for address in from_address_book.iter().chain(state.addresses.all()) {
             if !all.contains(address) {
                 all.push(address.clone());
             }
@@ -279,7 +282,8 @@ impl Link {
         state.connection.as_ref()?.peer.client_address.clone()
     }
 
-    /// Returns the number of received frames, if the peer is connected and its version sends a frame at least every 200 ms.
+    /// Returns the number of received frames, by which the engine detects a silent peer. Returns `None` if the peer is not
+    /// connected, or if its version does not send a frame at least every 200 ms.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
         let pings_frequently =
             self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
@@ -318,7 +322,7 @@ impl Link {
                 .get_or_create(&self.label)
                 .clone(),
             frame_writer: Weak::new(),
-            filled: Arc::default(),
+            wake_task: Arc::default(),
         });
         self.update_gauges(&state);
         let generation = state.generation;
@@ -338,7 +342,7 @@ impl Link {
         };
         self.update_gauges(&state);
         self.on_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        self.notify_down(&mut state); // for any error, because no later failure may follow
+        self.notify_down(&mut state); // for every kind of error, because this may be the only report of the outage
         drop(state);
         self.changed.notify_waiters();
     }
@@ -408,7 +412,7 @@ impl Link {
             .set(bytes.try_into().unwrap_or(i64::MAX));
     }
 
-    /// Queues messages for the peer, and returns the dropped ones that their senders must learn about.
+    /// Queues messages for the peer. Returns the dropped appends and requests to quiesce, because their leaders must resend them.
     ///
     /// A message is dropped if its lane is full, if the peer's version cannot decode it, or if there is no connection. Raft
     /// resends lost messages, and a message that waited through a long outage would be stale.
@@ -416,14 +420,14 @@ impl Link {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// Like [`Self::push`]. The caller passes `may_defer` under a light load: the messages that it selects may be delayed, and
-    /// the calling thread writes a small frame itself.
+    /// Like [`Self::push`], with two optimizations for a light load, which `may_defer` enables. The messages that it selects may
+    /// be delayed ([`crate::deferral`]), and the calling thread writes a small frame to the socket itself.
     pub(crate) fn push_deferring(
         &self,
         mut envelopes: std::vec::Drain<'_, Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
-        let (config, mut direct) = (&self.common.config, None);
+        let (config, mut direct_write) = (&self.common.config, None);
         let mut dropped = envelopes.len() as u64;
         let mut unsent = Vec::new();
         let mut state = self.state.lock();
@@ -436,6 +440,7 @@ impl Link {
         if let Some(up) = &mut state.connection {
             let had_timer = up.deferral.deadline().is_some();
             while let Some(envelope) = envelopes.next() {
+                // Load the following messages into the CPU cache.
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
                 let is_known = codec::is_known(&envelope.message, up.peer.minor);
                 let report = Unsent::of(&envelope);
@@ -458,14 +463,14 @@ impl Link {
                     unsent.extend(report);
                 }
             }
-            direct = may_defer
+            direct_write = may_defer
                 .and_then(|_| up.try_lock_writer())
                 .map(|mut frame_writer| {
                     up.take(&mut frame_writer.items, config);
-                    (frame_writer, Arc::clone(&up.filled))
+                    (frame_writer, Arc::clone(&up.wake_task))
                 });
             if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
-                up.filled.notify_one();
+                up.wake_task.notify_one();
             }
             up.update_queue_gauge();
         } else {
@@ -473,10 +478,10 @@ impl Link {
             unsent.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
-        if let Some((mut frame_writer, filled)) = direct {
-            frame_writer.put(|item| self.on_oversized(item));
+        if let Some((mut frame_writer, wake_task)) = direct_write {
+            frame_writer.put(|item| self.on_oversized(item)); // encodes the frame
             if !frame_writer.flush_now() {
-                filled.notify_one();
+                wake_task.notify_one();
             }
         }
         if dropped > 0 {
@@ -492,8 +497,8 @@ impl Link {
     /// That connection has been replaced or closed, and the caller must end it.
     pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
         let mut items = Vec::new();
-        let filled = self.take_items(generation, &mut items)?;
-        Ok(filled.map_or(Next::Items(items), Next::Wait))
+        let wake_task = self.take_items(generation, &mut items)?;
+        Ok(wake_task.map_or(Next::Items(items), Next::Wait))
     }
 
     /// Like [`Self::next_items`], but fills the empty buffer `items`. If no message is due, returns the notification to wait for.
@@ -508,7 +513,7 @@ impl Link {
         up.deferral.on_timer(&mut up.queue, Instant::now());
         up.take(items, &self.common.config);
         if items.is_empty() {
-            return Ok(Some(Arc::clone(&up.filled)));
+            return Ok(Some(Arc::clone(&up.wake_task)));
         }
         up.update_queue_gauge();
         Ok(None)
@@ -589,9 +594,9 @@ impl Link {
 pub enum Reached {
     /// This node dialled the address, and the peer responded.
     Dialled(PeerAddress),
-    /// The peer announced the address, or the address book has it.
+    /// The peer announced the address, or this node's address book lists it.
     Told(PeerAddress),
-    /// The source address of the peer's connection. The peer's version does not announce the address that it listens on.
+    /// The peer's version does not announce the address that it listens on. The value is the source address of its connection.
     Unknown(PeerAddress),
 }
 
@@ -652,7 +657,8 @@ mod tests {
         }
     }
 
-    fn waiting(link: &Link, generation: u64) -> Option<usize> {
+    /// Takes the due messages and returns their number, or `None` if the connection of this generation has ended.
+    fn take_due_count(link: &Link, generation: u64) -> Option<usize> {
         match link.next_items(generation) {
             Ok(Next::Items(items)) => Some(items.len()),
             Ok(Next::Wait(_)) => Some(0),
@@ -661,17 +667,17 @@ mod tests {
     }
 
     #[test]
-    fn an_ending_connection_does_not_mute_the_one_that_took_its_place() {
+    fn disconnect_of_an_older_connection_does_not_close_the_newer_one() {
         let link = link();
         let older = link.connect(Reached::Told(at(1)), peer(u16::MAX));
         send(&link, 1);
         let newer = link.connect(Reached::Told(at(1)), peer(u16::MAX));
         link.disconnect(older, &Error::Closed);
         send(&link, 2);
-        assert_eq!(waiting(&link, older), None, "it takes nothing any more");
-        assert_eq!(waiting(&link, newer), Some(1));
+        assert_eq!(take_due_count(&link, older), None, "it takes nothing any more");
+        assert_eq!(take_due_count(&link, newer), Some(1));
         link.disconnect(newer, &Error::Closed);
-        assert_eq!(waiting(&link, newer), None);
+        assert_eq!(take_due_count(&link, newer), None);
         assert!(link.is_idle());
     }
 
@@ -691,7 +697,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_hears_that_its_peer_does_not_know_of_rests() {
+    fn quiesce_request_is_returned_if_the_peer_version_cannot_decode_it() {
         let link = link();
         let rest = || {
             let (commit, ticks) = (Index(1), 1);
@@ -702,6 +708,7 @@ mod tests {
                 ..envelope
             }]
         };
+        // `Message::Rest`, the request to quiesce, needs minor version 4.
         link.connect(Reached::Told(at(1)), peer(3));
         assert_eq!(link.push(rest()).len(), 1);
         link.connect(Reached::Told(at(1)), peer(4));
@@ -709,7 +716,7 @@ mod tests {
     }
 
     #[test]
-    fn one_task_looks_for_a_peer_as_long_as_there_is_an_address() {
+    fn one_dial_task_runs_while_an_address_is_known() {
         let link = link();
         assert!(link.is_idle());
         assert_eq!(link.name(vec![at(1)]), Seek::Begin);

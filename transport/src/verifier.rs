@@ -1,12 +1,12 @@
-//! Verification of certificate chains, including two kinds of leaf that Go accepts and `webpki` does not.
+//! Verifies certificate chains. It also accepts two kinds of leaf certificate that Go's TLS library accepts and `webpki` rejects.
 //!
 //! | leaf | made by |
 //! |---|---|
 //! | X.509 version 1 | `openssl x509 -req` without extensions, before OpenSSL 3.2 |
-//! | `CA:TRUE` | `openssl req -x509`, as in one self-signed certificate for authority, server and client |
+//! | `CA:TRUE` | `openssl req -x509`, for example when one self-signed certificate serves as CA, server and client |
 //!
-//! `webpki` verifies such a leaf in a normalised form, which differs in that one field. The issuer's signature is verified over
-//! the original bytes. Every other check is that of `webpki`: path, validity, usage, name constraints and revocation.
+//! Such a leaf is **normalised**: a copy gets version 3, or `CA:FALSE`, and `webpki` verifies that copy. The issuer's signature is
+//! verified over the original bytes. `webpki` performs all other checks as usual: path, validity, usage, names and revocation.
 //!
 //! `webpki` ignores the `pathLenConstraint` and the revocation of a trust anchor, so [`Authorities`] enforces both.
 
@@ -67,8 +67,9 @@ macro_rules! verify_signatures {
 }
 pub(crate) use verify_signatures;
 
+/// The DER tag of a sequence.
 const SEQUENCE: u8 = 0x30;
-/// The field that makes a certificate one of version 3.
+/// The DER encoding of the `version` field of an X.509 version 3 certificate.
 const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
 
 pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
@@ -80,12 +81,12 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
 pub struct Authorities {
     pub(crate) roots: Arc<RootCertStore>,
     /// One for each of `roots`, in the same order.
-    details: Vec<Details>,
+    details: Vec<AnchorDetails>,
 }
 
 /// The fields of a CA's certificate that `TrustAnchor` does not keep.
 #[derive(Debug, Clone, Default)]
-struct Details {
+struct AnchorDetails {
     /// The maximum number of intermediate certificates below the CA, or `None` for no limit.
     path_limit: Option<usize>,
     issuer: Vec<u8>,
@@ -93,7 +94,7 @@ struct Details {
     is_revoked: bool,
 }
 
-impl Details {
+impl AnchorDetails {
     fn of(certificate: &[u8]) -> Option<Self> {
         let parsed = X509Certificate::from_der(certificate).ok()?.1;
         let constraints = parsed.basic_constraints().ok().flatten();
@@ -105,7 +106,8 @@ impl Details {
         })
     }
 
-    fn is_in(&self, list: &CertRevocationList<'_>) -> bool {
+    /// Whether `list` revokes this certificate. An error in the lookup counts as a revocation.
+    fn is_revoked_by(&self, list: &CertRevocationList<'_>) -> bool {
         list.issuer() == self.issuer && !matches!(list.find_serial(&self.serial), Ok(None))
     }
 }
@@ -115,7 +117,7 @@ impl Authorities {
     pub(crate) fn new(certificates: Vec<CertificateDer<'_>>) -> Self {
         let (mut roots, mut details) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
-            let anchor_details = Details::of(&certificate).unwrap_or_default();
+            let anchor_details = AnchorDetails::of(&certificate).unwrap_or_default();
             if roots.add(certificate).is_ok() {
                 details.push(anchor_details);
             }
@@ -124,7 +126,7 @@ impl Authorities {
         Self { roots, details }
     }
 
-    fn all(&self) -> impl Iterator<Item = (&TrustAnchor<'static>, &Details)> {
+    fn all(&self) -> impl Iterator<Item = (&TrustAnchor<'static>, &AnchorDetails)> {
         self.roots.roots.iter().zip(&self.details)
     }
 
@@ -137,21 +139,23 @@ impl Authorities {
         self
     }
 
+    /// Returns the position of a CA that must be marked next: a list revokes it, or all its issuers are revoked.
     fn next_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
         self.all().position(|(anchor, details)| {
             let mut issuers = self
                 .all()
                 .filter(|(other, _)| *other.subject == details.issuer)
                 .peekable();
-            let is_orphan =
+            let are_issuers_revoked =
                 issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked);
             let is_root = *anchor.subject == details.issuer;
             !details.is_revoked
                 && !is_root
-                && (is_orphan || lists.iter().any(|list| details.is_in(list)))
+                && (are_issuers_revoked || lists.iter().any(|list| details.is_revoked_by(list)))
         })
     }
 
+    /// Checks that the path's trust anchor is not revoked, and allows this many intermediate certificates.
     fn check_anchor(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
         let length = path.intermediate_certificates().count();
         let mut valid = self
@@ -166,7 +170,7 @@ impl Authorities {
     }
 }
 
-/// Returns two verifiers of clients: the first requires a certificate, and the second does not.
+/// Returns two verifiers of clients: the first requires a certificate, and the second does not. `lists` are the revocation lists.
 pub(crate) fn client_verifiers(
     authorities: &Authorities,
     lists: Vec<CertificateRevocationListDer<'static>>,
@@ -222,7 +226,7 @@ impl ClientCertVerifier for ClientVerifier {
                 .verify_client_cert(leaf, intermediates, now)
                 .map(drop)
         };
-        if let Some(leaf) = Normalised::after(standard, leaf, intermediates, &self.authorities)? {
+        if let Some(leaf) = Normalised::run_standard_verifier(standard, leaf, intermediates, &self.authorities)? {
             let usage = KeyUsage::client_auth();
             leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
         }
@@ -261,11 +265,12 @@ pub struct ServerVerifier {
     identity: Identity,
 }
 
+/// What a server's certificate must identify.
 #[derive(Debug)]
 enum Identity {
     HostName,
     /// A node may move to another host, so [`crate::credentials::check_identity`] checks its URI in place of a host name.
-    /// Each node dials too, so its certificate must also pass this verifier of clients, which has the revocation lists.
+    /// Every node is also a client, so its certificate must pass this client verifier too. That one has the revocation lists.
     Node(Arc<dyn ClientCertVerifier>),
 }
 
@@ -282,7 +287,7 @@ impl ServerVerifier {
         roots: Arc<RootCertStore>,
         as_client: Arc<dyn ClientCertVerifier>,
     ) -> Self {
-        let details = vec![Details::default(); roots.len()]; // `as_client` enforces them
+        let details = vec![AnchorDetails::default(); roots.len()]; // `as_client` enforces path lengths and revocations
         Self {
             authorities: Authorities { roots, details },
             identity: Identity::Node(as_client),
@@ -303,7 +308,7 @@ impl ServerCertVerifier for ServerVerifier {
         let (roots, all) = (&authorities.roots, algorithms().all);
         let standard =
             || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
-        if let Some(leaf) = Normalised::after(standard, leaf, intermediates, authorities)? {
+        if let Some(leaf) = Normalised::run_standard_verifier(standard, leaf, intermediates, authorities)? {
             leaf.verify(
                 intermediates,
                 authorities,
@@ -344,7 +349,7 @@ impl Normalised {
     ///
     /// That check is needed for a leaf that was normalised. It is also needed for a chain with intermediate certificates,
     /// because the library does not limit the chain's length, and for every chain while a CA is revoked.
-    fn after(
+    fn run_standard_verifier(
         standard: impl FnOnce() -> Result<(), TlsError>,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -372,9 +377,11 @@ impl Normalised {
             sequence(&[VERSION_3, contents(signed_body)?])
         } else {
             let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
+            // The pattern is the DER of `BasicConstraints`: a sequence that starts with a boolean (tag 1, length 1) that is true.
             let [SEQUENCE, _, 1, 1, is_ca @ 0xff, ..] = constraints.ok()??.value else {
                 return None;
             };
+            // Set that boolean to false in a copy. `is_ca` points into `signed_body`, so the two addresses give its offset.
             let at = std::ptr::from_ref(is_ca).addr();
             let mut body = signed_body.to_vec();
             *body.get_mut(at.checked_sub(signed_body.as_ptr().addr())?)? = 0;
@@ -388,6 +395,7 @@ impl Normalised {
         })
     }
 
+    /// Verifies the chain with `webpki`, and applies the checks of [`Authorities`] to its trust anchor.
     fn verify(
         &self,
         intermediates: &[CertificateDer<'_>],
@@ -397,7 +405,7 @@ impl Normalised {
         now: UnixTime,
     ) -> Result<(), TlsError> {
         let all = algorithms().all.iter();
-        let all: Vec<_> = all.map(|standard| OverOriginal(*standard, self)).collect();
+        let all: Vec<_> = all.map(|standard| OriginalBytesAlgorithm(*standard, self)).collect();
         let all: Vec<&dyn SignatureVerificationAlgorithm> =
             all.iter().map(|one| one as _).collect();
         let lists: Vec<_> = lists.iter().collect();
@@ -432,11 +440,11 @@ impl Normalised {
 
 /// An algorithm that verifies the signature of a normalised leaf over its original bytes.
 ///
-/// The normalised body is not a CA, so it cannot pass as an intermediate certificate.
+/// A normalised certificate is not a CA, so a peer cannot use this substitution to pass it off as an intermediate certificate.
 #[derive(Debug)]
-struct OverOriginal<'a>(&'static dyn SignatureVerificationAlgorithm, &'a Normalised);
+struct OriginalBytesAlgorithm<'a>(&'static dyn SignatureVerificationAlgorithm, &'a Normalised);
 
-impl SignatureVerificationAlgorithm for OverOriginal<'_> {
+impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {
     fn verify_signature(
         &self,
         key: &[u8],

@@ -33,6 +33,7 @@ pub struct Once<S> {
     state: S,
     /// A logical clock, which advances with each new session and each session command.
     clock: u64,
+    /// The sessions by id. A session's id is the clock value at which it began.
     sessions: BTreeMap<u64, SessionRecord>,
     /// The session ids, keyed by the clock value of their last use.
     by_last_use: BTreeMap<u64, u64>,
@@ -46,7 +47,7 @@ struct SessionRecord {
     output: Vec<u8>,
 }
 
-/// The response to a command that [`Once`] has applied.
+/// The response that [`Once`] gives to a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
     /// A session with this id has begun.
@@ -67,6 +68,7 @@ impl<S> Once<S> {
         &self.state
     }
 
+    /// Advances the logical clock, and returns its new value.
     fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
@@ -289,10 +291,12 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
                 }
                 // Try again. The session makes a duplicate harmless.
                 Err(ProposeError::Unknown) if Instant::now() < deadline => {}
+                // The response has no output for this command.
                 Ok(_) => return Err(SessionError::Unknown(ProposeError::Unknown)),
                 Err(error @ (ProposeError::Unknown | ProposeError::Stopped)) => {
                     return Err(SessionError::Unknown(error));
                 }
+                // This attempt was refused, but an earlier one may have taken effect.
                 Err(error) if was_sent => return Err(SessionError::Unknown(error)),
                 Err(error) => {
                     self.pending = None;

@@ -46,7 +46,7 @@ pub struct Pending<T, E> {
     response: Option<oneshot::Receiver<Result<T, E>>>,
     /// The error to return if no response arrives.
     error: Option<E>,
-    /// The proposal's share of the node's memory budget. It is released when the client goes away, even without a response.
+    /// The proposal's share of the node's memory budget. It is released when this future is dropped, even without a response.
     /// Otherwise: 1. a group loses its quorum; 2. its clients time out, but their proposals keep the whole budget; 3. no other
     /// group on this node can accept a proposal.
     charge: Option<Charge>,
@@ -99,7 +99,7 @@ impl<M: StateMachine> Host<M> {
         self.propose_once(group, command, None)
     }
 
-    /// Makes one attempt to propose, without retries.
+    /// Makes one attempt to propose, without retries. `timeline` records the proposal's latency, if it is being traced.
     pub(super) fn propose_once(
         &self,
         group: GroupId,
@@ -124,7 +124,7 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         let log = &*inner.parts.log;
-        // `Room` says whether the log has the capacity for another entry of this group.
+        // The group's `Room` says whether the log accepts another entry of this group, is overloaded, or has a full disk.
         match inner.supervision.room_of(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
@@ -160,8 +160,8 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Responses that are sent when this value is dropped. They thus reach their clients even if a stopped runtime drops the task
-/// that holds them.
+/// Responses that are sent when this value is dropped. They therefore reach their clients even if a runtime that is shutting
+/// down drops the task that holds them.
 struct Responses<T>(Vec<(oneshot::Sender<T>, T)>);
 
 impl<T> Drop for Responses<T> {
@@ -173,13 +173,13 @@ impl<T> Drop for Responses<T> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Sends responses to clients. Several responses are sent by one task on the clients' runtime, because each wake-up from an
-    /// outside thread would take a lock in that runtime, and might wake a thread.
+    /// Sends responses to clients. A batch of several responses is handed to one task on the clients' runtime. Waking each client
+    /// from an outside thread would take a lock in that runtime each time, and might wake a thread.
     pub(super) fn send_responses<T: Send + 'static>(
         &self,
         responses: Vec<(oneshot::Sender<T>, T)>,
     ) {
-        // Without a task, the responses are sent when this value is dropped at the end of the function.
+        // If no task is spawned, the drop at the end of this function sends the responses.
         let responses = Responses(responses);
         if let Some(runtime) = self.runtime.as_ref().filter(|_| responses.0.len() > 1) {
             runtime.spawn(async move { drop(responses) });
@@ -195,7 +195,7 @@ impl<M: StateMachine> Inner<M> {
     ) -> Result<(), E> {
         let limit = Weight {
             count: self.config.inbox_requests,
-            bytes: self.config.queue_bytes, // also bounds abandoned proposals, which the node's budget omits
+            bytes: self.config.queue_bytes, // also bounds proposals whose future was dropped, and whose `Charge` was released
         };
         let bytes = match &input {
             ShardInput::Propose(_, command, _) => command.len(),

@@ -1,12 +1,13 @@
 //! Configuration changes, and the memberships that result from them (Raft §6, thesis ch. 4).
 //!
-//! A change is a log entry. Here it takes effect when it is **applied**, whereas in the paper it does when it is appended.
+//! A change is a log entry. Here it takes effect when it is **applied**. In the paper, it takes effect when it is appended.
 //! A leader appends the next change only after applying the previous one. Three rules make this safe:
 //!
 //! 1. The quorums of consecutive configurations overlap. A simple change adds or removes at most one voter (thesis §4.1). Any other
 //!    change passes through a joint configuration, which needs both majorities (Raft §6).
-//! 2. A candidate is at most one change behind its log. A leader appends change B after applying change A, so the append of B has
-//!    a commit index that covers A. A follower stores both in one write, and applies A before it campaigns.
+//! 2. A candidate's log has at most one change that is not in effect. A leader appends change B only after applying change A, so
+//!    the message that carries B also has a commit index that covers A. A follower stores B and that commit index in one write,
+//!    and applies A before it campaigns.
 //! 3. A new leader accepts a change only after applying an entry of its own term. This closes a gap in the thesis's algorithm for
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
@@ -30,7 +31,7 @@ use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
 const ENCODING_VERSION: u8 = 2;
-/// The encoding version that appends the command formats.
+/// The encoding version of a change that also carries [`ConfChange::formats`].
 const WITH_FORMATS: u8 = 3;
 
 /// A change to one member.
@@ -84,9 +85,11 @@ pub struct ConfChange {
     pub expected: Option<Index>,
     /// The addresses of new and moved members.
     pub addresses: BTreeMap<NodeId, PeerAddress>,
-    /// The incarnations (data directory ids) to record. A recorded incarnation changes only if its member leaves and joins again.
+    /// The members' incarnations to record. An incarnation is the random id of a node's data directory, so it reveals a lost disk.
+    /// A recorded incarnation changes only if its member leaves and joins again.
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The newest command format of each member that reports a different one than before.
+    /// The newest command format (version of the state machine's commands) that each member supports. Only members whose value
+    /// has changed are listed.
     pub formats: BTreeMap<NodeId, u32>,
 }
 
@@ -262,8 +265,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Sets the incarnations of `next`. A member keeps its recorded incarnation for as long as it belongs to either half.
-    /// An outgoing voter still votes, so it must remain the incarnation that made the earlier promises.
+    /// Sets the incarnations of `next`. A member keeps its recorded incarnation while it is in the old or the new half of a joint
+    /// configuration. A voter of the old half still votes, so it must keep the data directory that holds its earlier votes.
     fn carry_incarnations(&self, change: &ConfChange, next: &mut Self) {
         let is_outgoing_voter = |id: &NodeId| {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
@@ -318,7 +321,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// Leaves the joint configuration. Only the incoming half remains, so demoted voters lose their votes.
+    /// Leaves the joint configuration. Only the new half remains, so demoted voters lose their votes.
     pub fn leave_joint(&self) -> Result<Self, ChangeError> {
         if self.joint.is_none() {
             return Err(ChangeError::NotJoint);
@@ -366,7 +369,7 @@ impl Membership {
     }
 
     /// Adds a member, or changes its role. A change from or to a witness is refused: a former witness would lack the data, and a
-    /// new one would keep it. Such a member must be removed and added again.
+    /// new witness would still have data. Such a member must be removed and added again.
     fn set_role(
         &mut self,
         id: NodeId,

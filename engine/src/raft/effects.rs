@@ -73,7 +73,7 @@ pub enum SnapshotOutcome {
 pub enum Input {
     /// One tick of the logical clock has passed.
     Tick,
-    /// A reading of the monotonic clock, taken after the requests in the following inputs arrived.
+    /// A reading of the monotonic clock. The driver takes it after the arrival of the requests that it passes in next.
     /// Leases use it in place of ticks, because ticks stop while the process is paused.
     Time(Moment),
     /// A message from a peer. Only its encoding has been validated.
@@ -87,8 +87,8 @@ pub enum Input {
     },
     /// A local client proposes a configuration change. The result is a [`ProposalOutcome`].
     ///
-    /// The leader appends an empty command in place of a change that it rejects.
-    /// The applied entry thus shows whether it was accepted.
+    /// If the leader rejects the change, it appends an empty command instead.
+    /// The applied entry therefore shows whether the change was accepted.
     ProposeConfChange {
         /// The caller's request number, which must increase.
         request: u64,
@@ -108,8 +108,8 @@ pub enum Input {
     Applied(Index),
     /// The log may discard the entries up to this index. The core limits it to the applied index.
     Compact(Index),
-    /// Sets the desired membership (a [`Wish`]): the replica keeps asking to join or leave until it succeeds. `None` stops the
-    /// requests.
+    /// Sets this node's goal of joining or leaving the group. The replica repeats its request until it succeeds. `None` stops
+    /// the requests.
     Wish(Option<Wish>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
@@ -117,9 +117,9 @@ pub enum Input {
     TransferLeadership(NodeId),
     /// Requests the leadership, if this replica is the preferred leader. See [`super::extensions::placement`].
     WantLeadership,
-    /// Starts a quorum recovery, which shrinks the group to these members. See [`super::extensions::recovery`].
+    /// Forces a group that has lost its quorum to shrink to these members. See [`super::extensions::recovery`].
     Recover(BTreeSet<NodeId>),
-    /// The transport has dropped an append to this peer. The index is the append's `prev_index`.
+    /// The transport has dropped an append (`AppendEntries`) to this peer. The index is the append's `prev_index`.
     Unsent(NodeId, Index),
     /// The snapshot with this index is damaged, and could not be restored.
     SnapshotLost(Index),
@@ -186,17 +186,17 @@ pub struct ReadOutcome {
     pub index: Result<Index, Refusal>,
 }
 
-/// The work that the core asks of its driver, in the order in which `Shard::turn` performs it.
+/// The work that the core asks of its driver. The fields are in the order in which the driver (`Shard::turn`) handles them.
 #[must_use = "dropped effects are lost writes and lost messages"]
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// A numbered write to make durable atomically, and then to report with [`Input::Durable`]. An empty write only asks for that
-    /// report once all earlier writes are durable.
+    /// A write and its number. The driver stores the write atomically, and then reports the number with [`Input::Durable`].
+    /// An empty write stores nothing, and is reported once all earlier writes are durable.
     pub write: Option<(u64, GroupWrite)>,
     /// Messages to send at once, because they promise nothing about this replica's disk.
     ///
     /// A [`super::message::Message::InstallSnapshot`] travels with the snapshot's file, and [`Input::SnapshotSent`] reports the
-    /// outcome. One for a witness has no file and needs no report.
+    /// outcome. A snapshot for a witness (a voter that stores no data) has no file and needs no report.
     pub send: Vec<Envelope>,
     /// Messages to send when `write` and all earlier writes are durable.
     /// Votes and acknowledgements must survive a crash (thesis §3.8).
@@ -215,12 +215,13 @@ pub struct Effects {
     pub leader: Option<(Term, Option<NodeId>)>,
     /// The addresses of nodes that the replica must reach, although its membership may not list them.
     pub learned: Vec<(NodeId, PeerAddress)>,
-    /// An entry that can no longer be read. If it is applied, a new snapshot lets the log compact it. Otherwise a peer sends one.
+    /// An entry that can no longer be read from the log. If it is already applied, a new local snapshot lets the log discard it.
+    /// Otherwise a peer must send a snapshot.
     pub unreadable: Option<Index>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
-    /// The membership that proves this replica's removal. The driver deletes the replica, and keeps only its term, its vote and
-    /// this membership.
+    /// Set when the replica has been removed from the group, to the membership that excludes it. The driver deletes the replica,
+    /// and keeps only its term, its vote and this membership.
     pub left: Option<Box<Membership>>,
 }
 

@@ -1,4 +1,4 @@
-//! The follower's side of log replication (Raft §5.3): appends and heartbeats from the leader.
+//! The follower's side of log replication (Raft §5.3): appends (`AppendEntries` messages) and heartbeats from the leader.
 //!
 //! An append names the index and term of the entry that precedes it. The follower accepts it only if its own log has that entry.
 //! By induction, the two logs are then identical up to the end of the append (the Log Matching Property). After a rejection,
@@ -105,9 +105,9 @@ impl Group {
 
     /// Returns the highest index that a heartbeat may commit.
     ///
-    /// A heartbeat's commit index never exceeds the receiver's match index, so the whole log is normally safe. That match index
-    /// may belong to an earlier data directory of this node, unless the group has recorded the present one (its incarnation).
-    /// Until then, only entries that this leader's appends have matched are safe.
+    /// The leader never sends a commit index above its match index for this follower, so the whole log is normally safe to commit.
+    /// But if this node has lost its disk, that match index describes the lost log. The group rules this out by recording the
+    /// node's *incarnation*, the id of its data directory. Until then, only entries that this leader's appends matched are safe.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let (term, last) = self.matched;
         if self.is_own_incarnation_recorded() {
@@ -124,28 +124,32 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.on_leader_commit(Index::ZERO); // a joining replica records that a leader knows it
+        self.lifecycle.on_leader_commit(Index::ZERO); // a joining replica records that a leader has contacted it
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
-            self.accept_up_to(from, last); // this is below the leader's match index, so the leader sends an append
+            self.accept_up_to(from, last); // the leader sees an index below its match index, and responds with an append
         }
         if commit > self.log.last() && !self.is_joining() {
-            self.request_history(from); // a heartbeat may be delayed, so it does not prove that the disk was rolled back
+            // The leader believes that this log is longer, so the disk may have been restored from an older copy. A delayed
+            // heartbeat looks the same, so the replica asks the leader for a fresh summary of its log.
+            self.request_history(from);
         }
-        // The response states only that this replica knows no newer term, so it needs no write. A commit in a newer term needs
-        // durable acknowledgements from a quorum, and the quorum of each read round overlaps that one.
+        // The response need not wait for a write, because it only states that this replica knows no newer term. Reads stay safe:
+        // a commit in a newer term needs durable acknowledgements from a quorum, and that quorum overlaps the one of any read.
         self.respond_to_heartbeat(from, read_round);
+        // A halted replica cannot apply entries at all, so it requests no snapshot.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         }
     }
 
-    /// Responds to a heartbeat, unless the replica is joining and must not count for a quorum yet ([`super::extensions::barrier`]).
+    /// Responds to a heartbeat. A joining replica responds only once it may count for a quorum
+    /// ([`super::extensions::barrier`]).
     ///
-    /// With leases, the response is also a promise not to vote. A restarted replica keeps that promise only if it has stored a
-    /// term. The response of a replica without durable entries therefore waits for its writes.
+    /// With leases, the response is also a promise not to vote for an election timeout. After a restart, a replica keeps that
+    /// promise only if it finds a stored term. A replica without durable entries therefore responds after its writes are durable.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -177,12 +181,13 @@ impl Group {
         self.election.elapsed = 0;
         self.election.leaderless_ticks = 0;
         self.quiescence.leader = None;
+        // Take over the leader's lineage, by which replicas detect a diverged copy of their group (`extensions/history.rs`).
         self.adopt_history(from);
         true
     }
 }
 
-/// Whether the blocks have entries, but no client commands. A full disk still accepts such entries. Otherwise:
+/// Whether the blocks have entries, but no client commands. A replica with a full disk still accepts such entries. Otherwise:
 ///
 /// 1. Two of three disks are full, and the leader fails.
 /// 2. The next leader cannot commit the first entry of its term.

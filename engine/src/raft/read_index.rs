@@ -13,8 +13,8 @@
 //!
 //! # Follower reads
 //!
-//! A follower requests the read index from the leader. A request in the leader's term shows that the follower knew no newer term
-//! after its reads began. If the two replicas are a quorum, as in a group of three, the leader therefore responds without a round.
+//! A follower requests the read index from the leader. If the request has the leader's term, it counts like an echo: the follower
+//! knew no newer term after its reads began. If the two replicas are a quorum, as in a group of three, no round is needed.
 //!
 //! # Leases
 //!
@@ -85,8 +85,9 @@ pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
     /// The last round that was sent before the group's latest activity.
+    /// It determines when an idle group may quiesce (stop its heartbeats).
     last_round_before_activity: u64,
-    /// The send times of recent rounds, for leases.
+    /// The number and the send time of each recent round, for leases.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
     echoed: LiteMap<NodeId, u64>,
@@ -183,15 +184,18 @@ impl ReadRounds {
         self.last_round_before_activity = self.sent;
     }
 
-    /// Whether no round is open, and the peer has echoed a round from after the latest activity, if one was sent.
+    /// Whether the group may quiesce as far as this peer is concerned. No round may be open, and the peer must have echoed a round
+    /// that was sent after the latest activity. If no such round exists yet, the last round counts.
     ///
-    /// Any such round suffices. The echo of the very last one is always late if a round trip exceeds the heartbeat interval.
+    /// Any such round suffices. Requiring the newest would never succeed if a round trip exceeds the heartbeat interval.
     pub(super) fn has_echo_after_activity(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.last_round_before_activity + 1);
         !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
-    /// Returns the newest round that `id` has echoed, as an index for the quorum functions. The leader counts with its last round.
+    /// Returns the newest round that `id` has echoed. The leader counts as having echoed every round that it sent.
+    ///
+    /// The round is wrapped in an [`Index`], because that is the type that [`joint_index`] compares.
     fn echoed_by(&self, id: NodeId, leader: NodeId) -> Index {
         let echoed = self.echoed.get(&id).copied().unwrap_or(0);
         Index(if id == leader { self.sent } else { echoed })
@@ -222,6 +226,7 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
+        // A joining replica must not count for a quorum before its barrier (`extensions/barrier.rs`), and a request would count.
         let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_forward) {
             self.send(leader, Rpc::ReadIndex { request });
@@ -256,6 +261,7 @@ impl Group {
 
     /// Whether this replica and `other` form a quorum.
     fn are_quorum_with(&self, other: NodeId) -> bool {
+        // Each of the two gets index 1, and all others 0. The quorum's index is then 1 exactly if the two are a quorum.
         let is_in_pair = |id| Index(u64::from(id == self.node || id == other));
         joint_index(self.configuration.halves(), is_in_pair) == Some(Index(1))
     }
@@ -334,6 +340,7 @@ impl Group {
         } else {
             let index = index.ok();
             if let Some(index) = index {
+                // The peer's client waits until the peer knows that `index` is committed, so the leader tells it without delay.
                 self.await_commit(from, index);
             }
             self.send(from, Rpc::ReadIndexResponse { request, index });

@@ -1,5 +1,5 @@
 //! Test controls for scenarios, the scripts in `tests/raft/scenarios` that drive replicas step by step.
-//! A node is built without them.
+//! Production builds do not include them.
 
 use super::effects::ProposalOutcome;
 use super::quorum::joint_index;
@@ -31,6 +31,7 @@ impl Group {
 
     /// Whether [`Group::take_effects`] would return any work. [`Group::send_appends`] must be called first.
     pub fn has_effects(&self) -> bool {
+        // A change of the commit index alone needs no write, so the comparison below ignores it.
         let state = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
@@ -59,7 +60,7 @@ impl Group {
         self.election.timeout = ticks;
     }
 
-    /// Declares that new voters start as members with an empty membership, and skip the joining protocol.
+    /// Makes the replica assume that a newly added voter skips the joining protocol, and starts directly with an empty membership.
     #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
@@ -77,25 +78,26 @@ impl Group {
         self.retained_hard_state()
     }
 
-    /// Returns the index of a peer's configuration that records another incarnation (data directory) of this node as the member.
+    /// Returns the index of a configuration in which the group does not count this replica, if a peer has reported one. Such a
+    /// configuration lists this node with another data directory, for example because its disk was wiped.
     #[doc(hidden)]
     pub fn told_uncounted(&self) -> Option<Index> {
         self.uncounted_in().map(|reported| reported.index)
     }
 
-    /// Whether the replica has found a peer with a conflicting history.
+    /// Whether the replica has found a *rival*: a peer whose log belongs to a diverged copy of the group.
     #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {
         !self.rivals().is_empty()
     }
 
-    /// Returns the random number that identifies the start of the replica's history.
+    /// Returns the random number that the leader of entry 1 drew. It distinguishes two groups that were created with one id.
     #[doc(hidden)]
     pub fn founding(&self) -> Option<u32> {
         self.history.lineage.founding
     }
 
-    /// Returns the index of the configuration that has reportedly removed this replica, and the number of members that reported it.
+    /// Returns the index of the configuration that removed this replica according to its peers, and how many of them reported it.
     #[doc(hidden)]
     pub fn believed_removal(&self) -> Option<(Index, usize)> {
         let removal_notices = self

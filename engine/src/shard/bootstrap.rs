@@ -43,7 +43,7 @@ impl<P, R> Shard<P, R> {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
         }
-        // The replica's stored metadata. It counts as joining until the snapshot is installed.
+        // A `Description` is the replica's stored metadata. The replica counts as joining until the snapshot is installed.
         let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
@@ -61,7 +61,9 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
-    /// `rejoins_as` is the role and address to request, if the replica replaces one that was deleted in order to rejoin.
+    ///
+    /// A replica *rejoins* after its disk was wiped or rolled back: it is deleted, and a new one joins the group. `rejoins_as` is
+    /// the role and address that the new one requests.
     pub(super) fn create(
         &mut self,
         group: GroupId,
@@ -78,6 +80,7 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
+        // `Loaded` is what a restart would have read from disk. A new replica has no snapshot and no applied state.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,

@@ -17,7 +17,7 @@ const MAX_FAILED_EVICTIONS: usize = 64;
 pub(super) struct CacheBudget {
     limit: usize,
     bytes: usize,
-    /// The eviction queue: groups that have cached entries since their last eviction. Their caches may be empty by now.
+    /// The groups that have added entries to their caches since their last eviction. Their caches may be empty by now.
     eviction_queue: VecDeque<GroupId>,
 }
 
@@ -69,12 +69,12 @@ impl<P, R> Shard<P, R> {
             && let Some(group) = turn.cache_budget.next_to_evict()
         {
             if let Some(replica) = groups.get_mut(&group) {
-                replica.poll_write(turn);
+                replica.poll_write(turn); // tells the core about a completed write, whose entries can then be evicted
                 let old_bytes = replica.cache_usage.bytes;
                 let new_bytes = replica.raft.evict_entries();
                 replica.cache_usage.is_queued = false;
                 turn.cache_budget
-                    .update_usage(group, &mut replica.cache_usage, new_bytes); // at the back of the queue
+                    .update_usage(group, &mut replica.cache_usage, new_bytes); // queues the group again if entries remain
                 failed_attempts += usize::from(new_bytes == old_bytes && old_bytes > 0); // an empty cache is no failure
             }
         }

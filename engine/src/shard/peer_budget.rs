@@ -4,7 +4,7 @@
 //! **backlog**. When the backlogs exceed the budget, some groups compact anyway, and their peers get a snapshot.
 //! `docs/internals/state.md#entries-for-peers` has the reasons.
 //!
-//! The **snapshot threshold** is the log size at which a group takes a snapshot. [`Room`] says whether the log's disk is full.
+//! The budget depends on the **snapshot threshold**, the log size at which a group takes a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog. The
-/// second term covers the log's growth during a snapshot transfer, provided that the link is faster than the write rate.
+/// The budget is this multiple of the snapshot threshold, plus the largest state size among the groups with a backlog. That state
+/// size covers the log's growth during a snapshot transfer, provided that the network is faster than the write rate.
 const BUDGET_IN_THRESHOLDS: u64 = 8;
 /// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
 /// a quarter of the snapshot threshold.
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
 /// The fixed cost of a snapshot in addition to its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
-/// The cost factor for a second snapshot to the same peer, which also wastes the first one.
+/// The factor by which a second snapshot to the same peer counts as more expensive, because it also wastes the first one.
 const REPEAT_WEIGHT: u64 = 4;
 
 /// The entries of one group that would be compacted if no peer needed them.
@@ -39,7 +39,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns the backlog's size divided by the size of the snapshot that it avoids. The result has 32 fractional bits.
+    /// Returns the cost of keeping the backlog: its size divided by the size of the snapshot that it avoids. The result is a
+    /// fixed-point number with 32 fractional bits.
     fn cost(&self) -> u128 {
         let weight = if self.follows_snapshot {
             REPEAT_WEIGHT
@@ -60,7 +61,7 @@ pub struct PeerBudget {
     waiting_for_space: Mutex<BTreeMap<u32, Vec<GroupId>>>,
     /// Tracks the node's free disk space.
     pub(super) account: Arc<Account>,
-    /// Limits the snapshot files that wait to be sent to each peer.
+    /// Limits the number of snapshot files that wait to be sent to each peer.
     pub(super) slots: Arc<Slots>,
 }
 
@@ -71,7 +72,7 @@ impl Default for PeerBudget {
 }
 
 impl PeerBudget {
-    /// Creates a budget. Backlogs get at most half of the space that `account` has for optional work.
+    /// Creates a budget. Backlogs get at most half of the disk space that `account` grants at [`Priority::Optional`].
     pub fn new(account: Arc<Account>) -> Self {
         Self {
             by_shard: Mutex::default(),
@@ -106,7 +107,8 @@ impl PeerBudget {
         self.by_shard.lock().insert(shard, backlogs);
     }
 
-    /// Returns the groups of all shards whose backlogs exceed the budget. The budget goes to the cheapest backlogs first.
+    /// Returns the groups of all shards whose backlogs do not fit into the budget. The cheapest backlogs are kept first.
+    /// `room` says whether the log's disk is full.
     pub(super) fn groups_over_budget(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);

@@ -1,10 +1,11 @@
 //! Detects peers that have sent nothing for an election timeout.
 //!
 //! The follower of an idle group is quiesced: it receives no ticks. It relies on this module to detect a silent leader
-//! (`raft/extensions/quiescence.rs`). Connected nodes ping each other periodically. The transport calls a ping a "pulse".
+//! (`raft/extensions/quiescence.rs`). Connected nodes ping each other periodically, so a live peer's count of received frames keeps
+//! rising. The transport's interface calls these counts "pulses".
 //!
-//! Silence is measured in ticks, and a pause of this process counts as one tick. A node that was paused itself therefore does not
-//! suspect its peers.
+//! Silence is measured in ticks, and a pause of this process counts as one tick. A node therefore does not mistake its own pause
+//! for the silence of its peers.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,11 @@
-//! A replica: the Raft core of one group on this node, and the shard's state for it. See [`crate::raft::lifecycle`] for its stages.
+//! A replica: the Raft core of one group on this node, and the state that its shard (event loop) keeps for it.
 //!
 //! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
 //! (one iteration of the shard's loop), [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to
 //! the turn's batch, and its other effects to the [`Turn`].
 //!
-//! The **apply stage** is the worker that applies committed entries. An **outcast** is a replica that a quorum recovery has left
-//! out of its group. A replica's **description** is its metadata in the log.
+//! Committed entries go to the **apply stage**, the worker that runs the state machine. [`crate::raft::lifecycle`] describes the
+//! phases of a replica, from joining to removal.
 
 use super::cache_budget::CacheUsage;
 use super::clocks::Clock;
@@ -39,7 +39,7 @@ pub(super) struct Replica<P, R> {
     pub(super) proposals: SmallQueue<Proposal<P>>,
     /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
     pub(super) held_proposals: Option<Box<HeldProposals>>,
-    /// The tick in which a pause of [`super::pacing`] ends.
+    /// The tick until which [`super::pacing`] is suspended for this replica.
     pub(super) pacing_resumes_at: u64,
     /// A pending write whose completion the replica checks itself ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
@@ -53,10 +53,10 @@ pub(super) struct Replica<P, R> {
     pub(super) new_reads: Vec<Reader<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
     pub(super) submitted_index: Index,
-    /// The state of a membership change, a repair or a move. `None` if none is in progress.
+    /// The state of a membership change, a repair of the state machine, or a move to another shard. `None` if none is in progress.
     pub(super) transitions: Option<Box<Transitions<P>>>,
     pub(super) snapshots: Snapshots,
-    /// The entries and snapshot files that are kept only for peers.
+    /// Tracks the entries and snapshot files that are kept only because a peer needs them.
     pub(super) retention: Retention,
     /// The disk space and the transfer slot that are reserved for a snapshot file.
     pub(super) reservation: Reservation,
@@ -82,7 +82,7 @@ pub(super) struct Replica<P, R> {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // The core may ask for its data to be saved to a file before a leader overwrites it (see `exports.rs`).
+        // The core may ask for an export, which saves its data to a file before a leader overwrites it (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -120,7 +120,7 @@ impl<P, R> Replica<P, R> {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// Returns all phases that apply at once. `Refilling` (waiting for a repaired state) never applies to a witness.
+    /// Returns all phases that currently apply. A witness has no state to restore, so `Refilling` (waiting for one) is omitted.
     fn phases(&self) -> impl Iterator<Item = Phase> {
         let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
         self.raft.phases().filter(applies)
@@ -131,8 +131,8 @@ impl<P, R> Replica<P, R> {
         self.phases().all(|phase| phase.rights().serves)
     }
 
-    /// Returns the members that have the group's data, if this replica is a witness. A witness refuses all client requests. A read
-    /// would miss existing data, and a proposal would commit without its result ever being known here.
+    /// Returns the members that have the group's data, if this replica is a witness. A witness refuses all client requests,
+    /// because it has no data to read, and cannot compute the result of a proposal.
     pub(super) fn data_members_if_witness(&self) -> Option<DataMembers> {
         let members = || self.raft.membership().data_members(self.raft.leader());
         self.is_witness.then(members)
@@ -196,7 +196,7 @@ impl<P, R> Replica<P, R> {
         self.compact_witness(turn);
     }
 
-    /// Announces that the replica can serve. The event is emitted once, and again after each repair.
+    /// Announces that the replica can serve. The event is emitted once, and again after each repair of its state.
     pub(super) fn announce_ready(&mut self, turn: &mut Turn<P, R>) {
         if self.may_serve() && !std::mem::replace(&mut self.is_ready, true) {
             turn.emit(GroupEvent::MemberReady {
@@ -222,6 +222,7 @@ impl<P, R> Replica<P, R> {
         let mut effects = self.take_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
+        // The description is the replica's metadata in the log. It also stores the role with which a replica rejoins, if any.
         let has_description_changed = self.raft.take_description_changed();
         let meta = has_description_changed
             .then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
@@ -245,9 +246,11 @@ impl<P, R> Replica<P, R> {
             "the next replica gets none of these effects"
         );
         turn.spare_effects = Some(effects);
+        // A replica that cannot apply entries must still put committed configuration changes into effect.
         self.reconfigure_without_state(turn);
         self.transitions
             .take_if(|transitions| transitions.is_finished());
+        // The sweep periodically releases the entries, files and disk reservations that are no longer needed.
         if self.needs_sweep(turn) {
             turn.groups_to_sweep.insert(self.group);
         }
@@ -272,10 +275,12 @@ impl<P, R> Replica<P, R> {
         out.reads
             .extend(readers.map(|reader| (reader, Err(error.clone()))));
         let transitions = self.transitions();
+        // These proposals were appended while the group was moving to another shard.
         let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let changes = std::mem::take(&mut transitions.proposed_changes).into_values();
+        // A change that has not been appended yet has no term.
         let changes = changes
             .map(|(requested_at, reply)| AppendedChange::new(reply, requested_at, Term::ZERO));
         let changes =
@@ -283,7 +288,7 @@ impl<P, R> Replica<P, R> {
         out.answers.extend(changes.map(AppendedChange::into_answer));
     }
 
-    /// Fails all waiting requests and notifies the peers, after the node's log has failed.
+    /// Fences the replica after the node's log has failed: fails all waiting requests, and notifies the peers.
     pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());
@@ -312,7 +317,7 @@ impl<P, R> Replica<P, R> {
                 .map_or(0, |held_proposals| held_proposals.bytes);
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_detached =
+        let is_moving =
             self.has_transition(|transitions| transitions.detached_proposals.is_some());
         let mut source = ReplicaSource {
             group: self.group,
@@ -321,15 +326,16 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_data: !self.is_witness,
         };
-        // If the log conflicts with a peer's history, the core must find out whether it has any client data.
+        // A group that was bootstrapped twice has conflicting logs. The core then checks whether its own log has client data.
         self.raft
             .search_for_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
-        self.raft.set_may_apply(has_capacity && !is_detached);
+        self.raft.set_may_apply(has_capacity && !is_moving);
         let effects = self
             .raft
             .take_effects_buffer(&mut source)
             .unwrap_or_default();
+        // `has_more` is true if further committed entries are ready for the apply stage.
         let (applying_bytes, has_more) = self.raft.at_apply();
         let waits_for_budget = has_more && !has_capacity;
         (turn.apply_budget).update_usage(
@@ -356,7 +362,7 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
-            self.update_spread(turn);
+            self.update_spread(turn); // the node's count of leaderships, by which leaders are balanced
             if leader.is_some() {
                 self.retry_reads_at_new_leader(turn);
                 self.maybe_request_leadership(turn);
@@ -369,16 +375,18 @@ impl<P, R> Replica<P, R> {
         }
         // Pass on the newly learned peer addresses.
         turn.out.learned.append(&mut effects.learned);
-        // The membership that has removed this node, if any.
+        // `left` is the membership that excludes this node, if the replica has been removed.
         let removed_by = effects.left.take();
         if removed_by.is_some()
             && turn.supervision.has_control_plane()
             && self.raft.is_excluded_by_recovery()
         {
+            // A forced quorum recovery has left this replica out. It stops, and stays until its data has been exported.
             self.stop_as_outcast(turn);
         } else if let Some(membership) = removed_by {
             self.delete_or_keep_for_export(turn, *membership);
         }
+        // Continue an automatic rejoin, the handling of conflicting logs, and an export, if one is due.
         self.advance_rejoin(turn);
         self.check_conflict_and_leave(turn);
         self.request_export(turn);
@@ -387,6 +395,6 @@ impl<P, R> Replica<P, R> {
             self.on_unreadable(turn, index);
         }
         self.maybe_serve_again(turn);
-        self.maybe_save(turn); // a peer may need a snapshot
+        self.maybe_save(turn); // saves a snapshot, for example because a peer needs one
     }
 }

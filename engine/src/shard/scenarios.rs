@@ -39,7 +39,7 @@ pub struct Node<'a, M> {
     pub log: Arc<dyn Log>,
     pub machine: &'a Arc<M>,
     pub snapshots: &'a dyn SnapshotStore,
-    /// The state that the shards share with the node's control plane.
+    /// The state that the shards share with the node's control plane, which manages replicas across the cluster.
     pub supervision: &'a Arc<Supervision>,
     /// Whether a replica rejoins automatically after its disk was wiped.
     pub rejoins: bool,
@@ -56,6 +56,7 @@ impl<M: StateMachine> Node<'_, M> {
             machine: self.machine,
             snapshots: self.snapshots,
         };
+        // A group does not count a replica whose disk was wiped. `Uncounted` is the policy for such a replica.
         let uncounted = if self.rejoins {
             Uncounted::Rejoins
         } else {

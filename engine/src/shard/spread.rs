@@ -1,31 +1,31 @@
-//! Counts and limits the groups that a node leads. All shards of a node share one [`Spread`].
+//! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards of a node share one [`Spread`].
 //!
 //! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
 //! the leaders unevenly distributed. A node above its limit therefore **offers** leaderships to voters that are below their
 //! own limits. It makes one **round** of offers per election timeout. A voter accepts an offer by requesting the leadership.
 //!
-//! A leadership moves only to a node below its limit, or to a preferred leader that never offers that group. The transfers
-//! therefore terminate. Earlier releases ignore offers, and make none.
+//! The transfers terminate, because a leadership moves only to a node below its limit, or to a preferred leader that never offers
+//! that group. Nodes that run an earlier release ignore offers, and make none.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use crate::types::{GroupId, NodeId};
 
-/// The fixed-point value of one group. It is divisible by each number of voters up to 16.
-const WHOLE_GROUP: u64 = 720_720;
-/// A node with fewer replicas has no limit.
+/// The value 1 in the fixed-point arithmetic of `Spread::fair_share`. It is divisible by every number of voters up to 16.
+const FIXED_POINT_ONE: u64 = 720_720;
+/// A node with fewer replicas than this has no limit.
 const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
-/// The maximum number of offers after a round without effect. Each offer wakes an idle group.
+/// The maximum number of offers after an idle round, in which nothing changed. It is low because each offer wakes an idle group.
 const MAX_IDLE_OFFERS: usize = 4;
-/// After this many rounds without effect, offers are made only once in this many rounds.
+/// After this many idle rounds in a row, only one round in this many makes offers.
 const IDLE_ROUNDS: u64 = 16;
-/// The number of rounds for which a requested leadership counts towards the limit before it arrives.
+/// The number of rounds for which a leadership that was requested, but not yet received, counts towards the limit.
 const PENDING_REQUEST_ROUNDS: u64 = 2;
 
-/// A group that this node and at least one other could lead.
+/// A group that could be led by this node and by at least one other node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeadableGroup {
     /// The number of voters that could lead.
@@ -41,7 +41,7 @@ pub(super) struct LeadableGroup {
 #[derive(Debug, Default)]
 pub(super) struct Spread {
     leadable_groups: BTreeMap<GroupId, LeadableGroup>,
-    /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`WHOLE_GROUP`]. With even
+    /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`FIXED_POINT_ONE`]. With even
     /// placement, this is the mean over all nodes.
     fair_share: u64,
     /// The number of groups whose preferred leader is this node.
@@ -76,13 +76,13 @@ impl Spread {
         }
         self.last_change_round = self.round;
         if let Some(old) = old {
-            self.fair_share -= WHOLE_GROUP / u64::from(old.voters);
+            self.fair_share -= FIXED_POINT_ONE / u64::from(old.voters);
             self.preferred_count -= usize::from(old.is_preferred);
             self.led_count -= usize::from(old.leads);
             self.transferred_away_count -= usize::from(old.has_transferred_leadership);
         }
         if let Some(leadable) = leadable {
-            self.fair_share += WHOLE_GROUP / u64::from(leadable.voters);
+            self.fair_share += FIXED_POINT_ONE / u64::from(leadable.voters);
             self.preferred_count += usize::from(leadable.is_preferred);
             self.led_count += usize::from(leadable.leads);
             self.transferred_away_count += usize::from(leadable.has_transferred_leadership);
@@ -103,8 +103,10 @@ impl Spread {
         is_below_limit
     }
 
-    /// Records a request for the leadership of a group that prefers this node. Returns whether the request may be sent. The limit
-    /// applies only if the preferred groups alone exceed it. Otherwise the node offers other groups to compensate.
+    /// Records a request for the leadership of a group whose preferred leader is this node. Returns whether it may be sent.
+    ///
+    /// The limit applies only if the node is the preferred leader of more groups than the limit. Otherwise the request is always
+    /// allowed, and the node offers other groups to compensate.
     pub(super) fn record_preferred_request(&mut self, group: GroupId) -> bool {
         if self.preferred_count > self.limit() {
             return self.record_request_if_below_limit(group);
@@ -120,13 +122,13 @@ impl Spread {
         }
     }
 
-    /// Allows offers of the leaderships that came from `node`, because it wants to lead again or has restarted.
+    /// Allows offers of the unrequested leaderships that came from `node`. Called when `node` wants to lead again or has restarted.
     pub(super) fn allow_offers_from(&mut self, node: NodeId) {
         self.unrequested.retain(|_, from| *from != node);
         self.last_change_round = self.round;
     }
 
-    /// Allows offers of a transferred leadership once the former leader is no longer a voter of the group.
+    /// Allows offers of an unrequested leadership once the former leader is no longer a voter of the group.
     pub(super) fn allow_offer_unless_voter(
         &mut self,
         group: GroupId,
@@ -156,6 +158,7 @@ impl Spread {
         let later = self.leadable_groups.range((Excluded(last), Unbounded));
         self.offers = (later.chain(self.leadable_groups.range(..=last)))
             .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))
+            // A group that prefers this node is offered only if such groups alone exceed the limit.
             .filter(|(_, leadable)| !leadable.is_preferred || self.preferred_count > limit)
             .map(|(group, _)| *group)
             .take(counted_leaderships.saturating_sub(limit).min(max_offers))
@@ -175,6 +178,6 @@ impl Spread {
         if self.leadable_groups.len() < MIN_REPLICAS {
             return usize::MAX;
         }
-        usize::try_from((5 * self.fair_share).div_ceil(4 * WHOLE_GROUP)).unwrap_or(usize::MAX)
+        usize::try_from((5 * self.fair_share).div_ceil(4 * FIXED_POINT_ONE)).unwrap_or(usize::MAX)
     }
 }

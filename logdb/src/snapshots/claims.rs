@@ -1,4 +1,4 @@
-//! Reserves disk space for snapshot files. Each file holds a [`Claim`] on the [`Account`] that tracks the volume's free space.
+//! Claims (reserves) disk space for snapshot files. Each file has a [`Claim`] on the [`Account`] that tracks the free space.
 
 use std::sync::Arc;
 
@@ -10,11 +10,11 @@ use crate::disk::Disk;
 /// Returns the size in bytes of a group's state in the state machine's durable store.
 type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
 
-/// The source of the space reservations for one snapshot directory.
+/// Creates the claims for the files of one snapshot directory.
 pub(super) struct SpaceClaims {
     account: Arc<Account>,
-    /// Set if a durable store shares the account. The files are then *loans*: the account can recall their space when
-    /// it runs low. Without a store, a file may be the only durable copy of the state.
+    /// Set if the state machine has a durable store, which shares the account. The account can then take back a file's space when
+    /// the disk runs low. Without a store it cannot, because a file may be the only durable copy of the state.
     store: Option<StateBytes>,
 }
 
@@ -35,31 +35,36 @@ impl SpaceClaims {
         self.store.as_ref().map(|_| Arc::clone(&self.account))
     }
 
-    /// Reserves space for a local snapshot. The engine has usually booked it already, but not for an operator's
-    /// snapshot or an import.
+    /// Claims space for a snapshot that this node writes.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.store else {
+            // The size is not known in advance, so the claim starts empty.
             return Ok(Arc::new(self.account.hold(0)));
         };
+        // The engine has usually made ("booked") the claim in advance. It has not for an operator's snapshot or an import.
         if let Some(claim) = self.account.take_booked(group) {
             return Ok(claim);
         }
         self.account.measure();
         let claim = (self.account).book(group, Purpose::Transfer, state_bytes(group))?;
+        // `book` has listed the claim for a later writer. This call removes it from that list, because it is used now.
         self.account.take_booked(group);
         Ok(claim)
     }
 
-    /// Reserves space for a file of `bytes` from a peer.
+    /// Claims space for a file of `bytes` from a peer.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.store else {
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
+        // A higher priority may use more of a nearly full disk. A group that cannot commit without this node gets the higher one
+        // (`Freeing`). Any other group gets that of clients' writes (`Puts`).
         let priority = if self.account.is_needed_by(group) {
             Priority::Freeing
         } else {
             Priority::Puts
         };
+        // The store grows by this much when it installs the file.
         let growth_bytes = bytes.saturating_sub(state_bytes(group));
         let claim = self.account.receive(group, bytes, growth_bytes, priority);
         claim.map(Arc::new)

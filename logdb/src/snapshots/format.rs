@@ -3,19 +3,22 @@
 //! ```text
 //! file    = header | chunk … | trailer                                    all numbers little endian
 //! header  = | u64 magic | u32 version | u32 group | u64 index | u64 term | u32 length | u32 crc | membership |
-//! chunk   = | u32 length | u8 kind | u32 crc | bytes |    kind 1: bytes of the state, or of the file begun last
-//!                                                         kind 2: the name of a file that begins here
+//! chunk   = | u32 length | u8 kind | u32 crc | bytes |    kind 1: bytes of the state, or of the current attached file
+//!                                                         kind 2: the name of the next attached file
 //! trailer = a chunk of kind 3: | u64 bytes of the whole file | u64 chunks before this one | u32 crc of all before it |
 //! ```
+//! The state machine's state comes first. It may be followed by *attached files*, which are named files that belong to the state.
+//!
 //! - The header's checksum covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
 //!   versions, so that a newer file can be distinguished from a corrupt one.
-//! - A chunk's checksum is seeded with the group, index, term and chunk number, so a chunk from another position or snapshot
-//!   fails it. This includes the trailer. Two different states at the same entry, which must not exist, differ only in the
-//!   file checksum.
+//! - A chunk's checksum is seeded with the group, index, term and chunk number. It therefore detects a chunk or trailer from
+//!   another position or snapshot. Only the file checksum distinguishes two different states with the same group, index and term,
+//!   which a correct state machine never produces.
 //! - The file is byte for byte the same on all nodes, and is sent to peers unchanged.
-//! - The *file checksum* is the CRC-32 of all bytes, including the trailer. The writer computes it while writing. A reader
-//!   continues the trailer's CRC over the trailer's own bytes, and needs to read nothing else. The trailer's CRC must not
-//!   directly follow the bytes that it covers, because the CRC-32 of any data followed by its own CRC-32 is a constant.
+//! - The *file checksum* is the CRC-32 of all bytes, including the trailer. The writer computes it while writing. A reader needs
+//!   only the trailer: it starts from the CRC stored there, and adds the trailer's own bytes.
+//! - The trailer's CRC must not directly follow the bytes that it covers. The CRC-32 of any data followed by its own CRC-32 is a
+//!   constant, so all files would have the same file checksum.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -31,7 +34,7 @@ use multiraft_engine::types::{GroupId, Index, Term};
 pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
 /// The maximum content size of a chunk, which a reader must hold in memory.
 pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
-/// The maximum length in bytes of the name of a file that accompanies the state.
+/// The maximum length in bytes of the name of an attached file.
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 /// The maximum size of an encoded membership. A joint configuration of 64 members with 255-byte host names takes 34 KiB.
 pub(crate) const MAX_MEMBERSHIP_BYTES: usize = 1 << 20;
@@ -144,9 +147,9 @@ fn header_crc(head: &[u8], membership: &[u8]) -> u32 {
 /// The kind of a chunk's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Bytes of the state, or of the file that began last.
+    /// Bytes of the state, or of the current attached file.
     Bytes,
-    /// The name of a file that begins here.
+    /// The name of the next attached file.
     File,
     /// The trailer.
     End,
@@ -198,7 +201,7 @@ impl Seed {
         hasher.finalize()
     }
 
-    /// Fills in a chunk's head. `chunk` holds space for the head, followed by the content.
+    /// Writes the length, kind and checksum of chunk `number`. `chunk` holds space for these fields, followed by the content.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,

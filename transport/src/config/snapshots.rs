@@ -1,4 +1,4 @@
-//! The limits of snapshot transfers. `tests/simulation/wire` compiles this file too.
+//! The limits of snapshot transfers. The simulation in `tests/simulation/wire` also includes this file as a module.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ pub struct SnapshotLimits {
     /// The maximum number of unacknowledged chunks in one transfer; default 4.
     pub window_chunks: usize,
     /// The maximum number of concurrent outgoing transfers; default 4. Further transfers are queued, and peers are served round
-    /// robin. If the limit is above 1, no peer gets all slots.
+    /// robin. If the limit is above 1, a single peer cannot use all of these transfers.
     pub parallel_sends: usize,
-    /// The maximum number of queued transfers for one peer; default 1,024. A further one is postponed at once.
+    /// The maximum number of queued transfers for one peer; default 1,024. A further transfer is not queued, and must be retried.
     pub queued_sends: usize,
     /// The maximum number of partly received files; default 16. At the limit, a file whose sender has disconnected is deleted
     /// in favour of a new one. If there is no such file, the new sender must retry later. One peer may use half this number of
@@ -88,8 +88,9 @@ impl SnapshotLimits {
     /// Returns the lowest valid rate limit, in bytes per second. At this rate, each of the concurrent transfers sends one chunk
     /// within half of [`Self::stall_timeout`].
     pub fn min_bytes_per_second(&self) -> u64 {
-        let round = self.chunk_bytes as u128 * self.parallel_sends as u128;
-        let needed = (2000 * round).div_ceil(self.stall_timeout.as_millis().max(1));
+        let one_chunk_each_bytes = self.chunk_bytes as u128 * self.parallel_sends as u128;
+        // The factor is 1000 milliseconds per second, times 2 because only half of the timeout is available.
+        let needed = (2000 * one_chunk_each_bytes).div_ceil(self.stall_timeout.as_millis().max(1));
         u64::try_from(needed).unwrap_or(u64::MAX)
     }
 }

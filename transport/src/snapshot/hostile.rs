@@ -1,4 +1,6 @@
 //! A fuzzing harness: turns arbitrary bytes into the actions of a snapshot sender that violates the protocol.
+//!
+//! A correct sender first sends an *offer*, which describes the snapshot file, and then the file in *chunks* ([`super::wire`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +49,7 @@ pub struct Genuine {
 pub struct Hostile {
     store: Arc<dyn SnapshotStore>,
     receiver: Arc<Receiver>,
+    /// How long the receiver keeps a partial file that does not grow.
     retention: Duration,
     connections: Vec<Connection>,
     files: Vec<Genuine>,
@@ -98,10 +101,11 @@ impl Hostile {
     /// Decodes one step from the front of `data`, which must not be empty, and runs it. Returns the delivered messages.
     ///
     /// # Panics
-    /// The receiver violates an invariant: it exceeds its limit of partial files, delivers a message without its file, or sends
-    /// a response that does not decode.
+    /// Panics if the receiver violates an invariant: it exceeds its limit of partial files, delivers a message without its file,
+    /// or sends a response that does not decode.
     pub fn step(&mut self, data: &mut &[u8]) -> Vec<Envelope> {
         let step = data.get_u8();
+        // The high four bits select the connection, and the low four bits the action.
         let connection = &mut self.connections[usize::from(step >> 4) % CONNECTIONS];
         match step & 0xF {
             0 => *connection = Connection::new(&self.receiver),
@@ -115,11 +119,11 @@ impl Hostile {
             5 => connection.offer_genuine(&self.files, data),
             6 => connection.offer_with_wrong_field(&self.files, data),
             7 => connection.send(&Frame::Chunk {
-                offset: number(data).into(),
+                offset: take_byte(data).into(),
                 bytes: take(data),
             }),
-            8 => connection.send(&receivers_frame(data)),
-            9 => connection.send_damaged(number(data)),
+            8 => connection.send(&wrong_direction_frame(data)),
+            9 => connection.send_damaged(take_byte(data)),
             10 => connection.bytes.extend_from_slice(&truncated_frame(data)),
             _ => connection.send_next_chunk(),
         }
@@ -154,9 +158,11 @@ fn check_delivered(store: &dyn SnapshotStore, envelope: &Envelope) {
 /// The sender's end of one connection.
 struct Connection {
     incoming: Incoming,
+    /// The bytes that were sent, but that the receiver has not read yet.
     bytes: BytesMut,
-    /// The file of the last offer that had one. `acked` counts its acknowledged bytes.
+    /// The contents of the file that was offered last.
     file: Bytes,
+    /// The number of bytes of `file` that the receiver has acknowledged.
     acked: u64,
 }
 
@@ -203,7 +209,7 @@ impl Connection {
         self.file = genuine.file.clone();
         let mut offer = genuine.offer.clone();
         let snapshot = &mut offer.snapshot;
-        match number(data) % 8 {
+        match take_byte(data) % 8 {
             0 => offer.bytes += 1,
             1 => offer.bytes -= 1,
             2 => offer.bytes = length(data),
@@ -266,16 +272,16 @@ impl Connection {
 }
 
 fn choose<'a>(files: &'a [Genuine], data: &mut &[u8]) -> Option<&'a Genuine> {
-    let at = usize::from(number(data)).checked_rem(files.len())?;
+    let at = usize::from(take_byte(data)).checked_rem(files.len())?;
     files.get(at)
 }
 
 fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
     Offer {
-        group: GroupId((number(data) % 4).into()),
-        term: Term(number(data).into()),
+        group: GroupId((take_byte(data) % 4).into()),
+        term: Term(take_byte(data).into()),
         snapshot: Snapshot {
-            index: Index((1 + number(data) % 3).into()),
+            index: Index((1 + take_byte(data) % 3).into()),
             term: Term(1),
             membership: Box::new(Membership::default()),
         },
@@ -287,13 +293,13 @@ fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
 /// Returns an offer whose length and checksum are unrelated.
 fn arbitrary_offer(data: &mut &[u8]) -> Offer {
     let bytes = length(data);
-    let checksum = number(data).into();
+    let checksum = take_byte(data).into();
     offer(data, bytes, checksum)
 }
 
 /// Returns an arbitrary length: a small number, a power of two, or the maximum.
 fn length(data: &mut &[u8]) -> u64 {
-    match number(data) {
+    match take_byte(data) {
         few @ 0..=63 => few.into(),
         u8::MAX => u64::MAX,
         many => 1 << (many % 64),
@@ -303,13 +309,15 @@ fn length(data: &mut &[u8]) -> u64 {
 /// Returns the header of a long frame whose body is never sent.
 fn truncated_frame(data: &mut &[u8]) -> [u8; wire::HEADER_BYTES] {
     let mut header = [0; wire::HEADER_BYTES];
-    (header[6], header[8]) = (number(data), number(data) % 3);
+    // Byte 6 is the third byte of the body's length, which thus counts in units of 64 KiB. Byte 8 is the frame's kind.
+    (header[6], header[8]) = (take_byte(data), take_byte(data) % 3);
     header
 }
 
-fn receivers_frame(data: &mut &[u8]) -> Frame {
-    let offset = number(data).into();
-    match number(data) % 5 {
+/// Returns a frame that only a receiver may send.
+fn wrong_direction_frame(data: &mut &[u8]) -> Frame {
+    let offset = take_byte(data).into();
+    match take_byte(data) % 5 {
         0 => Frame::Resume { offset },
         1 => Frame::Ack { offset },
         2 => Frame::Refuse(Refusal::Busy),
@@ -318,12 +326,13 @@ fn receivers_frame(data: &mut &[u8]) -> Frame {
     }
 }
 
-fn number(data: &mut &[u8]) -> u8 {
+/// Takes one byte of the input, or returns 0 at its end.
+fn take_byte(data: &mut &[u8]) -> u8 {
     data.try_get_u8().unwrap_or(0)
 }
 
 /// Takes a length byte and then that many bytes, or all that remain.
 fn take(data: &mut &[u8]) -> Bytes {
-    let length = usize::from(number(data)).min(data.len());
+    let length = usize::from(take_byte(data)).min(data.len());
     data.copy_to_bytes(length)
 }

@@ -1,8 +1,7 @@
-//! The state of a replica that is joining or leaving its group. [`super`] derives the replica's phase from it, and defines the
-//! terms.
+//! The state of a replica that is joining or leaving its group. The parent module derives the replica's phase from it.
 //!
-//! A **quarantined** replica may have lost votes or entries, and must leave and join again. Like a joining replica, it first
-//! obtains a **barrier**: a committed index that a quorum has confirmed.
+//! A joining replica counts for no quorum until it has obtained a **barrier**: a commit index that a quorum has confirmed.
+//! A replica that may have lost votes or entries is **quarantined**. It also obtains a barrier, and must then leave and join again.
 
 use std::collections::BTreeSet;
 
@@ -22,16 +21,16 @@ pub(in crate::raft) struct Lifecycle(Option<Box<PendingChange>>);
 struct PendingChange {
     /// Set while the replica is joining or quarantined.
     awaiting: Option<AwaitingMembership>,
-    /// The change of its own membership that this node requests.
+    /// This node's pending request to join or leave the group.
     membership_goal: Option<MembershipGoal>,
-    /// The notices of configurations that exclude the replica.
+    /// Peers' reports of configurations that exclude this replica.
     removal_notices: Option<RemovalNotices>,
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
-    /// Set once the replica has stopped for the export of its data.
+    /// Set once the replica has stopped, so that its data can be exported (saved to a file) before it is deleted.
     stop: Option<Stop>,
-    /// Further nodes to which requests are sent, because the stored membership can be outdated. They come from the call to join, or
-    /// from a leader.
+    /// Further nodes that receive this replica's requests, because the stored membership can be outdated. The caller of the join,
+    /// or a leader, supplies them.
     contacts: BTreeSet<NodeId>,
 }
 
@@ -45,10 +44,10 @@ struct AwaitingMembership {
     quarantine: Option<Quarantine>,
 }
 
-/// The reason for which a replica has stopped until its export.
+/// The reason why a replica has stopped before its export.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// A quorum recovery has excluded the replica.
+    /// The group has lost its quorum, and was forced to continue without this replica (a quorum recovery).
     Outcast,
     /// The export is in progress. The node stores this membership when it deletes the replica afterwards.
     Exporting(Box<Membership>),
@@ -63,7 +62,7 @@ impl Lifecycle {
             && self.stop().is_none()
     }
 
-    /// Makes the replica a joining one, or with `quarantine` a quarantined one. Only `rejoins_as` is kept.
+    /// Marks the replica as joining, or as quarantined if `quarantine` is set. All other state is reset, except `rejoins_as`.
     pub(in crate::raft) fn await_membership(
         &mut self,
         barrier: Barrier,

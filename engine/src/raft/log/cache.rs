@@ -5,7 +5,7 @@ use crate::prefetch;
 use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
-/// A sequence of blocks without gaps.
+/// A sequence of blocks without gaps. A block is an encoded run of consecutive entries.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     blocks: SmallQueue<Block>,
@@ -67,9 +67,9 @@ impl Cache {
     }
 }
 
-/// Returns the entries from `first` to `last`, inclusive, of consecutive blocks that start with the one that holds `first`.
+/// Returns the entries from `first` to `last`, inclusive. `blocks` must be consecutive, and start with the one that holds `first`.
 ///
-/// The first block of the result may exceed `max_bytes`. Further blocks must fit into it.
+/// The result always has the first block, even if it exceeds `max_bytes`. More are added while the total fits into `max_bytes`.
 pub fn cut<'a>(
     blocks: impl IntoIterator<Item = &'a Block>,
     first: Index,
