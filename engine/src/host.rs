@@ -80,17 +80,17 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request to a shard that has no response and can wait for the shard's next tick.
 enum TickTask {
-    /// See [`Host::shorten_log`].
+    /// Limits the applied entries in a group's log to this number. See [`Host::shorten_log`].
     ShortenLog(GroupId, u64),
-    /// See [`Host::discard`].
+    /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
-    /// See [`Host::discard_exported`].
+    /// Deletes a replica whose data has been exported. See [`Host::discard_exported`].
     DiscardExported(GroupId),
-    /// See [`Host::cast_out`].
+    /// Stops a replica before its export. See [`Host::cast_out`].
     CastOut(GroupId),
     /// A connection to this peer was established.
     PeerUp(NodeId),
-    /// See [`Host::decline_entries`].
+    /// Makes these groups behave as on a full disk. See [`Host::decline_entries`].
     Decline(Arc<BTreeSet<GroupId>>),
 }
 
@@ -149,7 +149,9 @@ struct Inner<M: StateMachine> {
     shards: Vec<ShardMailbox<M>>,
     /// Each shard's Raft state, and what is needed to run its turns.
     turns: Vec<Turns<M>>,
+    /// Maps each group to its shard.
     shard_map: ShardMap,
+    /// The time that each shard has spent working, by which groups are balanced across shards.
     busy_times: Vec<BusyTime>,
     /// The tasks that each shard runs at its next tick.
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,
@@ -166,13 +168,13 @@ struct Inner<M: StateMachine> {
     budget: Arc<Budget>,
     /// Limits the disk space of log entries that are kept only for lagging peers.
     peer_budget: Arc<PeerBudget>,
-    /// The state that the shards share with a control plane.
+    /// The state that the shards share with a control plane, which is the layer that manages the groups of a cluster.
     supervision: Arc<Supervision>,
     metrics: Metrics,
     /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
     runtime: Option<Handle>,
-    /// Whether [`Host::drain`] was called. [`Host::lead_again`] holds the lock while it notifies the shards, so that it cannot
-    /// undo a concurrent drain.
+    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. [`Host::lead_again`], which resumes leading,
+    /// holds the lock while it notifies the shards, so that it cannot undo a concurrent drain.
     is_drained: Mutex<bool>,
     /// The number of shards whose log writes or apply stage are stalled.
     stalled_shards: AtomicU32,
@@ -302,7 +304,8 @@ impl<M: StateMachine> Host<M> {
     /// Requests a snapshot of the local replica, if it has applied entries since its last snapshot. The outcome appears in the
     /// group's status and events.
     ///
-    /// With [`StateMachine::keeps_state`], the file is deleted 15 s later if another voter has the data.
+    /// If the state survives a restart ([`StateMachine::keeps_state`]), the snapshot file serves only peers and exports. It is then
+    /// deleted after 15 s without use, provided that another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
         if (self.inner.push(group, ShardInput::MakeSnapshot(group))).is_err() {
             tracing::debug!(%group, "a snapshot while stopping");
@@ -364,7 +367,7 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Deletes a replica that was kept until its data had been exported. See [`Shard::discard_exported`].
+    /// Deletes a replica that was kept until its data had been exported to a file. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
@@ -440,7 +443,7 @@ impl<M: StateMachine> Drop for Host<M> {
     }
 }
 
-/// Converts the time since the host's start into a reading of the shards' clock.
+/// Converts the time since the host's start into a reading of the shards' clock, whose unit is a thousandth of a tick.
 fn moment(since_start: Duration, tick: Duration) -> Moment {
     let thousandths = since_start.as_nanos().saturating_mul(1000) / tick.as_nanos().max(1);
     Moment(u64::try_from(thousandths).unwrap_or(u64::MAX))
@@ -493,7 +496,8 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.fence(&error);
-            effects.send.retain(|it| it.message.is_wake_up_call()); // they depend on no durable state
+            // Only the messages that wake idle peers are still sent. They depend on no durable state.
+            effects.send.retain(|it| it.message.is_wake_up_call());
             if !effects.send.is_empty() {
                 self.parts.transport.send(effects.send);
             }
@@ -506,10 +510,12 @@ impl<M: StateMachine> Inner<M> {
         for (group, peers) in effects.peers {
             self.addresses.set(group, peers, &**transport);
         }
+        // These nodes are in no membership yet, for example because they are asking to join.
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // A join request that would replace a member is dropped until the transport knows that this member's process is gone.
+        // A node with a new data directory asks to replace the member that has its id. That join request is dropped until the
+        // transport has found no second process with this id (a "twin") at the member's address.
         effects.send.retain(|envelope| {
             let displaced = shard.address_to_check_for_twin(envelope);
             displaced.is_none_or(|(address, is_join_requested)| {
@@ -526,6 +532,7 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
+        // Some tasks are returned instead of queued. This thread applies them itself, after it has sent the responses.
         let inline_apply_tasks = self.queue_applies(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
@@ -562,8 +569,10 @@ impl<M: StateMachine> Inner<M> {
         unsent
     }
 
-    /// Passes an input from one shard to another. A moving group takes its pending inputs along from the old mailbox. Otherwise
-    /// later requests, which go to the new mailbox, would overtake them.
+    /// Passes an input from one shard to another.
+    ///
+    /// `Adopt` moves a group. The group's pending inputs move to the new mailbox with it. Otherwise later requests, which go to the
+    /// new mailbox, would overtake them.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.shards[to].push_all(inputs).is_err() {

@@ -4,14 +4,14 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Counters of one host, over all groups.
+/// The counters of one node, summed over its Raft groups. A shard is one of the event loops that run these groups.
 #[derive(Debug, Default, Clone)]
 pub struct Metrics {
-    /// Proposals taken into a shard's inbox.
+    /// Proposals that were accepted into a shard's input queue.
     pub proposals: Counter,
-    /// Proposals refused before they reached an inbox.
+    /// Proposals that were refused before they reached that queue.
     pub refused: Counter,
-    /// Committed entries handed to the apply stage.
+    /// Committed entries that were handed to the worker that applies them.
     pub committed: Counter,
     /// Entries applied.
     pub applied: Counter,
@@ -21,11 +21,11 @@ pub struct Metrics {
     pub halted: Counter,
     /// Loop iterations ("turns") of all shards.
     pub turns: Counter,
-    /// Visits of a replica by a loop iteration.
+    /// The number of times that a loop iteration has accessed a replica.
     pub visits: Counter,
     /// Groups moved from one shard to another.
     pub moved: Counter,
-    /// Messages of peers dropped at a full inbox.
+    /// Messages from peers that were dropped because a shard's input queue was full.
     pub dropped_messages: Counter,
     /// 1 once the log or the state machine has failed. The host then serves nothing.
     pub fenced: Gauge,

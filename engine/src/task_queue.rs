@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 
-/// A blocking queue with many producers and consumers. Urgent tasks are taken first, and otherwise the oldest task.
+/// A blocking queue with many producers and consumers. Urgent tasks are taken before all others, and each kind in FIFO order.
 #[derive(Debug)]
 pub struct TaskQueue<T> {
     state: Mutex<State<T>>,
@@ -59,8 +59,10 @@ impl<T> TaskQueue<T> {
         self.take_some(1).pop()
     }
 
-    /// Waits for tasks, and takes half of them, so that other threads get the rest. Takes at least one task and at most
-    /// `max_tasks`. Returns an empty list once the queue is closed. Use this only for short tasks.
+    /// Waits for tasks, and takes half of the queued ones, so that other threads get the rest. Takes at least one task and at most
+    /// `max_tasks`. Returns an empty list once the queue is closed.
+    ///
+    /// Use this only for short tasks, because no other thread can run a task that was taken.
     pub fn take_some(&self, max_tasks: usize) -> Vec<T> {
         let mut state = self.state.lock();
         while !state.closed {
@@ -97,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_task_is_taken_first_but_for_urgent_ones_and_none_after_the_end() {
+    fn urgent_tasks_come_first_and_a_closed_queue_returns_none() {
         let queue = TaskQueue::default();
         for task in 0..3 {
             queue.push(task).expect("open");

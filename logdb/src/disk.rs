@@ -11,8 +11,8 @@
 //!   is therefore never retried.
 //!
 //! The real disk writes batches with direct I/O where it can. A durable write then takes one system call and no copy into the
-//! page cache, and measured faster at 4 KiB than a write and a sync. `io_uring` is not used: the log has only one write in
-//! flight, for which it measured slower, and many systems forbid it.
+//! page cache. For 4 KiB, that was measured to be faster than a write and a sync. `io_uring` is not used: many systems forbid it,
+//! and it was measured to be slower with a single write in flight, which is all that the log ever has.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -36,11 +36,11 @@ use crate::map::Map;
 pub trait Disk: Send + Sync + 'static {
     /// Returns the names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Creates a file of `bytes` zeros that are written and synced, so that a later `sync_data` writes no metadata. Replaces any
-    /// file of that name, and does not sync the directory. An error leaves no file behind.
+    /// Creates a file and fills it with `bytes` zeros, which are synced. A later `sync_data` then has no metadata to write.
+    /// Replaces any file of that name, and does not sync the directory. An error leaves no file behind.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a file as [`Disk::create`] does, when it is not urgent. An implementation that writes in pieces calls `pause` with
-    /// the number of bytes written so far.
+    /// Like [`Disk::create`], but lets the caller throttle the writes. An implementation that writes in pieces calls `pause` before
+    /// each piece, with the number of bytes written so far.
     fn create_slowly(
         &self,
         name: &str,
@@ -49,7 +49,7 @@ pub trait Disk: Send + Sync + 'static {
     ) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
-    /// Creates a file as [`Disk::create`] does, but may only reserve its space. The file still reads as zeros.
+    /// Like [`Disk::create`], but may reserve the space without writing the zeros. The file still reads as zeros.
     #[doc(hidden)]
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
@@ -76,7 +76,7 @@ pub trait Disk: Send + Sync + 'static {
     }
     /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns the free space and the total size of the file system.
+    /// Returns the free space and the total size of the file system. The default reports an unknown size, which counts as large.
     #[doc(hidden)]
     fn volume(&self) -> io::Result<Volume> {
         self.free_bytes().map(Volume::large)
@@ -95,7 +95,8 @@ pub trait Disk: Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Returns the offset from which the space is only [reserved](Disk::allocate). The result affects only performance.
+    /// Returns the length of the part that has been written. The rest is only [reserved](Disk::allocate). The result affects only
+    /// performance.
     #[doc(hidden)]
     fn written_bytes(&self) -> u64 {
         self.len().unwrap_or(0)
@@ -205,6 +206,7 @@ impl FsDisk {
     }
 
     fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
+        // As the `pause` callback, `drop` does nothing.
         let buffered = || Self::write_pieces(file, bytes, &drop);
         if self.writes == Writes::Buffered {
             return buffered();
@@ -353,7 +355,7 @@ impl DiskFile for FsFile {
     }
 
     fn written_bytes(&self) -> u64 {
-        // Reserved space counts as a hole, unless a read has brought its pages into the cache.
+        // `SEEK_HOLE` finds reserved space, unless a read has brought its pages into the cache.
         self.drop_cache().ok();
         rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0)
     }

@@ -1,16 +1,16 @@
-//! The file `REPAIR`, which records the corrupt regions that recovery skips (*holes*), and the groups that were quarantined.
+//! The file `REPAIR`, which lets a corrupt log be opened again.
 //!
-//! ```text
-//! dir/REPAIR   JSON: a checksum, and the repairs, oldest first
-//!              repair: after batch `through`, the named groups have only a description and a hard state;
-//!                      before it, recovery skips the holes: byte ranges of a segment, or blocks of a batch
-//! ```
+//! The log is a sequence of numbered batches, which are stored in segment files. If some are corrupt, an operator runs a *repair*
+//! on the stopped node. A repair records two things in this file, as JSON with a checksum:
+//! - The *holes*: the corrupt regions, which recovery skips from then on.
+//! - The *quarantined* groups, which may have lost data in a hole. Their entries are discarded. Each keeps only its hard state and
+//!   its description (the replica's metadata), and must get its data from its peers.
+//!
 //! Rules:
-//! - One rename puts the whole file into effect, so holes are skipped and groups are quarantined at the same moment. With the
-//!   holes alone, the log would open and have silently lost data.
+//! - One rename puts the whole file into effect. If the holes took effect alone, the log would open and silently lack data.
 //! - A hole is skipped for ever, even if its bytes become valid again, because later decisions were made without them.
-//! - A repair's changes to a group count as items of batch `through`, and as live bytes of that batch's segment. Once that
-//!   segment is freed, newer batches have superseded all of them, and the repair is obsolete.
+//! - Recovery treats a quarantine as part of the batch that was last at the time of the repair. That batch's segment is freed only
+//!   when newer batches have superseded the quarantine's records. The repair is then obsolete.
 //! - A repair changes no segment, and deletes no file of the log.
 
 use bytes::Bytes;
@@ -46,7 +46,7 @@ pub(crate) enum Loss {
         first_sequence: u64,
         next_sequence: u64,
     },
-    /// Some blocks of a batch whose items are valid. The offsets are relative to the start of the batch.
+    /// Some blocks of entries in a batch that is otherwise valid. The offsets are relative to the start of the batch.
     Blocks { offsets: Vec<u32> },
 }
 
@@ -54,7 +54,7 @@ pub(crate) enum Loss {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuarantinedGroup {
     pub(crate) group: u32,
-    /// Its new description.
+    /// The replica's new metadata, which is opaque to the log.
     description: Vec<u8>,
     /// The newest term that was still readable.
     term: u64,
@@ -72,7 +72,7 @@ impl QuarantinedGroup {
         }
     }
 
-    /// Returns the items that replace all of the group's earlier records.
+    /// Returns the log records (items) that replace all of the group's earlier ones.
     pub(crate) fn items(&self) -> [Item; 3] {
         let hard_state = HardState {
             term: Term(self.term),
@@ -108,7 +108,7 @@ pub(crate) struct Repairs {
 
 #[derive(Serialize, Deserialize)]
 struct RepairFile {
-    /// The checksum of the serialized repairs, seeded with the log's incarnation.
+    /// The checksum of the serialized repairs. It also covers the log's incarnation (its random id), so another log rejects it.
     checksum: u32,
     repairs: Vec<Repair>,
 }
@@ -164,7 +164,7 @@ impl Repairs {
         write().map_err(Error::io(failed))
     }
 
-    /// Deletes the file if all its repairs are obsolete. `oldest` is the oldest needed segment according to a durable header.
+    /// Deletes the file if all its repairs are obsolete. `oldest` is the oldest needed segment, according to a durable header.
     pub(crate) fn delete_if_obsolete(
         &self,
         disk: &dyn Disk,
@@ -186,7 +186,7 @@ impl Repairs {
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Returns whether this offset is within a hole, or directly after one.
+    /// Returns whether this offset is within a hole, or directly after one. An inspection reports damage there as already repaired.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {

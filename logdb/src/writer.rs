@@ -1,4 +1,4 @@
-//! The writer, which implements group commit: it makes one pending batch durable at a time, and then notifies the shards.
+//! The writer, which implements group commit: it makes one pending batch durable at a time, and then notifies the log's observer.
 //!
 //! ```text
 //! appends ─▶ pending batch ─▶ take ─▶ write ─▶ sync ─▶ durable, observers ─▶ …
@@ -34,24 +34,27 @@ use crate::zeroing::Zeroing;
 
 /// The bytes written between two checks of the free space. Each check also triggers compaction.
 const CHECK_BYTES: u64 = 1 << 20;
-/// After a batch up to this size, an idle writer lends its thread to the observer.
+/// After a batch up to this size, a writer with no pending batch lets the observer do brief work on the writer's thread.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
 /// From this size on, the time to write a batch depends more on its bytes than on its sync.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
-/// Batches of full size that may wait for the writer before the log refuses new entries.
+/// The log refuses new entries while more than this many batches of full size wait for the writer.
 const QUEUED_BATCHES: u64 = 8;
 
 /// The state that all threads and handles of one log share.
 pub(crate) struct Shared {
+    /// The log's state, behind a lock that also decides which thread runs the writer.
     pub(crate) state: Handoff<State>,
     pub(crate) observer: Mutex<Option<Arc<dyn LogObserver>>>,
+    /// Prepares the next segment files, and tracks the free disk space.
     pub(crate) reserve: Reserve,
     pub(crate) options: Options,
+    /// The log's random id.
     pub(crate) incarnation: u64,
     pub(crate) metrics: Metrics,
     /// The number of entries that have become durable. It is not in [`Metrics`], because a new public field would break the API.
     pub(crate) entries: Counter,
-    /// Microseconds in writes of at least [`LARGE_BATCH_BYTES`].
+    /// The total time spent on writing batches of at least [`LARGE_BATCH_BYTES`], in microseconds.
     pub(crate) large_batch_micros: Counter,
     /// Whether the pending batches exceed the limit of [`QUEUED_BATCHES`].
     pub(crate) is_behind: AtomicBool,
@@ -73,11 +76,13 @@ impl Shared {
 pub struct Writer {
     shared: Arc<Shared>,
     /// The bytes that remain to be written until the next check of the free space.
-    unchecked_bytes: u64,
-    /// The active segment's index file so far. It is `None` if recovery did not build one, because the log has repairs.
+    bytes_until_check: u64,
+    /// The active segment's index so far, which lets a restart skip scanning that segment. It is `None` if recovery did not build
+    /// one, because an operator has repaired the log.
     index_file: Option<IndexFile>,
+    /// Writes zeroes ahead of the log's end, which makes small batches faster.
     zeroing: Zeroing,
-    /// The last batch's vectors, for reuse. They move into the state the next time its lock is taken anyway.
+    /// The last batch's vectors, for reuse. The next `commit` returns them to the state, which saves taking the lock once more.
     spare_lists: Lists,
 }
 
@@ -87,7 +92,7 @@ impl Writer {
         zeroing.on_segment(shared.state.lock().table.active_file().written_bytes());
         Self {
             shared,
-            unchecked_bytes: 0,
+            bytes_until_check: 0,
             index_file,
             zeroing,
             spare_lists: Lists::default(),
@@ -136,9 +141,9 @@ impl Writer {
         }
     }
 
-    /// Writes an empty batch if the newest one has items. The new header proves that the previous batch was durable, so recovery
-    /// reports corruption in it instead of discarding it as a torn tail. Otherwise, an idle node could silently lose
-    /// its last vote.
+    /// Writes an empty batch after the newest one, if that one has content. Recovery discards a corrupt last batch as a torn write.
+    /// The empty batch proves that its predecessor was durable, so recovery reports corruption there instead. Without it, an idle
+    /// node could silently lose its last vote.
     ///
     /// The log's own thread does this at a clean shutdown and after one idle second, so only a caller that drives the
     /// writer needs it.
@@ -148,7 +153,7 @@ impl Writer {
             if !state.is_tail_unproven {
                 return;
             }
-            state.make_pending(0, u64::MAX);
+            state.make_pending(0, u64::MAX); // starts an empty batch, unless a pending one still accepts appends
         }
         self.turn();
     }
@@ -167,6 +172,7 @@ impl Writer {
                 segment: active.id,
             };
             let (file, offset) = (state.table.active_file(), active.end);
+            // `seal` completes the batch with its header and padding.
             let bytes = batch.seal(&header, generation);
             let bytes = state.cache.push(batch.sequence, bytes);
             (batch, header, bytes, file, offset)
@@ -193,15 +199,15 @@ impl Writer {
                 .inc_by(time.as_micros().try_into().unwrap_or(0));
         }
         self.shared.entries.inc_by(batch.entries);
-        let is_checked = self.unchecked_bytes < padded_bytes;
-        self.unchecked_bytes = if is_checked {
+        let is_space_check_due = self.bytes_until_check < padded_bytes;
+        self.bytes_until_check = if is_space_check_due {
             CHECK_BYTES.min(self.shared.options.segment_bytes / 8)
         } else {
-            self.unchecked_bytes - padded_bytes
+            self.bytes_until_check - padded_bytes
         };
-        self.on_written(&batch, header.oldest, padded_bytes, is_checked);
+        self.on_written(&batch, header.oldest, padded_bytes, is_space_check_due);
         self.spare_lists = batch.into_lists();
-        if is_checked {
+        if is_space_check_due {
             self.shared.reserve.refresh_space();
         }
         match (self.zeroing).after_batch(&*file, header.file_bytes, offset, padded_bytes) {
@@ -235,11 +241,13 @@ impl Writer {
         Ok(())
     }
 
-    fn on_written(&self, batch: &PendingBatch, oldest: SegmentId, bytes: u64, is_checked: bool) {
+    /// Records that a batch is durable, and notifies its waiters. `oldest` is the oldest needed segment according to its header.
+    fn on_written(&self, batch: &PendingBatch, oldest: SegmentId, bytes: u64, is_space_check_due: bool) {
         let is_compaction_due = {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
+            // A segment may be freed only after two durable headers have declared it unneeded, so the last two values are kept.
             state.oldest_confirmed = std::mem::replace(&mut state.oldest_published, oldest);
             state.is_tail_unproven = batch.has_items();
             self.shared.check_queue(&state);
@@ -247,15 +255,16 @@ impl Writer {
                 .cache
                 .shrink(self.shared.options.cache_bytes, batch.sequence);
             let has_dead_space = state.table.take_compaction_hint(batch.sequence, oldest);
-            state.is_compaction_due |= is_checked || has_dead_space;
+            state.is_compaction_due |= is_space_check_due || has_dead_space;
             state.is_compaction_due
         };
         if is_compaction_due {
             self.shared.reserve.wake();
         }
-        self.shared.state.advance(batch.sequence);
+        self.shared.state.advance(batch.sequence); // wakes the callers that wait for this batch
         let observer = self.shared.observer.lock().clone();
         if let Some(observer) = observer {
+            // A shard is one of the engine's event loops, and the ticket identifies its append.
             for (shard, ticket) in &batch.acks {
                 if bytes <= SMALL_BATCH_BYTES && self.shared.state.lock().pending.is_empty() {
                     observer.run_durable(*shard, *ticket);
@@ -287,6 +296,7 @@ impl Turns for Writer {
         self.turn()
     }
 
+    /// Runs when the log has become idle: proves that the last batch is durable, and frees unused memory.
     fn prove(&mut self) {
         self.prove_tail();
         let state = &mut *self.shared.state.lock();

@@ -1,21 +1,24 @@
-//! Finds the peers of an enrolled node after a start, when any of them may have a new address.
+//! Finds a node's peers after a start, when any of them may have a new address.
 //!
-//! An *enrolled* node is one that the cluster's directory has registered. Such a node *visits* each candidate address: it sends
-//! a request to whichever node listens there. A visit is an [inquiry](crate::inquiry) that the transport serves itself:
+//! This applies to a node that is registered in a cluster. Such a node has a *roster*, which lists each node id of the cluster with
+//! its incarnation (the id of its data directory).
+//!
+//! The node *visits* each address at which a peer might listen: it sends one request to whichever node is there. The receiving
+//! transport responds itself, without its application ([`crate::inquiry`]):
 //!
 //! ```text
 //! request   TAG | the caller's address
 //! response  TAG | the responder's address | for each node in its address book: u32 id | address
 //! ```
-//! Addresses are encoded as in an [introduction](crate::introduce). Each end records only the other end's own address in its
+//! [`crate::introduce`] defines the encoding of an address. Each end records only the other end's own address in its
 //! [address book](crate::address_book), and only if the roster lists that node with its incarnation. The address of a third node
-//! may be outdated, so it is only a candidate for another visit.
+//! may be outdated, so it is only used for another visit.
 //!
 //! Discovery needs no quorum. Otherwise it could deadlock: 1. all nodes move; 2. their new addresses must be committed to a Raft
 //! log; 3. the commit needs connections to those addresses.
 //!
 //! The visits repeat, at intervals that grow to 8 s, until the node has reached each peer in its address book.
-//! `docs/internals/transport.md#addresses` lists the first candidates.
+//! The first round tries the addresses in that book. Later rounds also try the given seeds, and this node's own former address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,26 +48,28 @@ const MAX_VISITS: usize = 1024;
 struct Visit {
     /// The responding node, or `None` if the roster does not list it with its incarnation.
     node: Option<NodeId>,
+    /// The addresses in the responder's address book.
     others: BTreeMap<NodeId, PeerAddress>,
 }
 
-/// Visits addresses until each node in the address book has been reached.
+/// Visits addresses until each node in the address book has been reached. `seeds` are further addresses to try.
 pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
     let (book, own) = (&common.admission.book, common.config.node);
-    let mut unmet: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
+    let mut unreached: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
     seeds.extend(book.best(own)); // a peer may have this node's former address
     let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
     let (mut due, mut interval) = (Instant::now(), RETRY_INTERVALS[0]);
-    while !unmet.is_empty() {
+    while !unreached.is_empty() {
         let mut addresses = Vec::new();
         tokio::select! {
             () = sleep_until(due) => {
-                let mut met = book.all();
-                met.remove(&own);
-                unmet.retain(|node| met.contains_key(node));
-                addresses.extend(unmet.iter().filter_map(|node| met.remove(node)));
-                addresses.extend(met.into_values().choose(&mut rand::rng()));
-                // The first round suffices unless a node has moved or is down.
+                // A new round visits each unreached peer, and one random reached peer, which may know newer addresses.
+                let mut peers = book.all();
+                peers.remove(&own);
+                unreached.retain(|node| peers.contains_key(node));
+                addresses.extend(unreached.iter().filter_map(|node| peers.remove(node)));
+                addresses.extend(peers.into_values().choose(&mut rand::rng()));
+                // The first round skips the seeds, because they are needed only if a node has moved or is down.
                 if interval > RETRY_INTERVALS[0] {
                     addresses.extend(seeds.iter().cloned());
                 }
@@ -73,8 +78,8 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
             }
             Some(ended) = visits.join_next() => {
                 if let Ok(Some(Visit { node: visited, others })) = ended {
-                    unmet.retain(|node| Some(*node) != visited);
-                    addresses.extend(unmet.iter().filter_map(|node| others.get(node).cloned()));
+                    unreached.retain(|node| Some(*node) != visited);
+                    addresses.extend(unreached.iter().filter_map(|node| others.get(node).cloned()));
                 }
             }
         }
@@ -100,6 +105,7 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     let response = inquiry::exchange(&mut stream, &own_address_message(common)).await?;
     let (mut address, mut others) = (address.clone(), BTreeMap::new());
     if let Some(mut rest) = response.strip_prefix(TAG) {
+        // `to_dialable` fills in an empty host with the connection's remote IP address.
         address = to_dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
         while !rest.is_empty() {
             let other = NodeId::new(rest.read_u32_le().await?);

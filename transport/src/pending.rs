@@ -1,12 +1,12 @@
-//! Limits the incoming connections that are still in their handshake. Each one holds a slot, of the type [`Place`].
+//! Limits the incoming connections that are still in their handshake. Each one holds a slot, which a [`Place`] represents.
 //!
 //! A new connection never waits for a slot. If all slots are taken, the source address with the most connections loses its
 //! oldest one. Otherwise: 1. an attacker opens thousands of connections and sends nothing; 2. they hold all slots until they
 //! time out; 3. a restarted peer waits behind them, and its groups lack a member.
 //!
 //! A real peer completes its handshake within a few round trips. To evict it, an attacker must open as many connections in that
-//! time as there are slots, either from the peer's own address or from that many different addresses. Against the second
-//! attack, the address of a known peer has a few protected slots.
+//! time as there are slots, either from the peer's own address or from that many different addresses. To defeat an attack from
+//! many addresses, a few connections from a known peer's address are protected: they are evicted last.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// The protected slots of a known peer's address. Its messages, an introduction and its snapshots together need fewer.
+/// A known peer's address is protected while it has at most this many pending connections. A real peer opens fewer at once.
 const PROTECTED_SLOTS: usize = 8;
 
 /// The table of pending handshakes.
@@ -30,7 +30,8 @@ struct State {
     /// The sequence number of the next connection. The oldest connection has the lowest number.
     next: u64,
     count: usize,
-    /// The pending connections of each source address, oldest first. Dropping a sender evicts its connection.
+    /// The pending connections of each source address, oldest first. Each has its sequence number and a sender. Dropping the sender
+    /// evicts the connection.
     waiting: BTreeMap<IpAddr, VecDeque<(u64, oneshot::Sender<()>)>>,
     /// The addresses in `waiting` that belong to known peers.
     known: BTreeSet<IpAddr>,
@@ -67,7 +68,7 @@ impl Pending {
     }
 
     fn enter(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
-        let (keep, evicted) = oneshot::channel();
+        let (evict_on_drop, evicted) = oneshot::channel();
         let number = state.next;
         state.next += 1;
         state.count += 1;
@@ -75,7 +76,7 @@ impl Pending {
             .waiting
             .entry(address)
             .or_default()
-            .push_back((number, keep));
+            .push_back((number, evict_on_drop));
         if state.count > self.capacity {
             state.evict();
         }
@@ -96,6 +97,7 @@ impl State {
         let oldest = waiting.filter_map(|(&address, waiting)| {
             let &(oldest, _) = waiting.front()?;
             let is_protected = self.known.contains(&address) && waiting.len() <= PROTECTED_SLOTS;
+            // The greatest tuple is evicted: unprotected first, then the most connections, then the oldest connection.
             Some((!is_protected, waiting.len(), Reverse(oldest), address))
         });
         if let Some((_, _, Reverse(oldest), address)) = oldest.max() {
@@ -150,7 +152,7 @@ mod tests {
         address.parse().expect("an address")
     }
 
-    fn is_lost(place: &mut Place) -> bool {
+    fn is_evicted(place: &mut Place) -> bool {
         place.evicted.try_recv() == Err(oneshot::error::TryRecvError::Closed)
     }
 
@@ -160,32 +162,32 @@ mod tests {
         let mut stranger: Vec<Place> = (0..3).map(|_| pending.admit(from("10.0.0.9"))).collect();
         let mut peer = pending.admit(from("10.0.0.1"));
         stranger.extend((0..100).map(|_| pending.admit(from("10.0.0.9"))));
-        assert!(!is_lost(&mut peer));
+        assert!(!is_evicted(&mut peer));
         let kept = stranger
             .iter_mut()
-            .filter_map(|place| (!is_lost(place)).then_some(place.number));
+            .filter_map(|place| (!is_evicted(place)).then_some(place.number));
         assert_eq!(kept.collect::<Vec<_>>(), [102, 103], "the newest");
         // A freed slot is available to the next connection.
         drop(stranger.pop());
         let mut next = pending.admit(from("10.0.0.9"));
-        assert!(!is_lost(&mut peer) && !is_lost(&mut next));
+        assert!(!is_evicted(&mut peer) && !is_evicted(&mut next));
         assert_eq!(
             stranger
                 .iter_mut()
-                .filter_map(|place| (!is_lost(place)).then_some(()))
+                .filter_map(|place| (!is_evicted(place)).then_some(()))
                 .count(),
             1
         );
     }
 
     #[test]
-    fn a_network_of_ipv6_counts_as_one_address_and_ipv4_within_it_does_not() {
+    fn an_ipv6_network_counts_as_one_address_and_mapped_ipv4_counts_as_ipv4() {
         let pending = Pending::new(3);
         let mut first = pending.admit(from("2001:db8::1"));
         let mut peer = pending.admit(from("2001:db8:0:1::1"));
         let _other = pending.admit(from("2001:db8::2"));
         let mut newest = pending.admit(from("::ffff:10.0.0.1"));
-        assert!(is_lost(&mut first) && !is_lost(&mut peer) && !is_lost(&mut newest));
+        assert!(is_evicted(&mut first) && !is_evicted(&mut peer) && !is_evicted(&mut newest));
         assert_eq!(newest.address, from("10.0.0.1"));
     }
 
@@ -196,11 +198,11 @@ mod tests {
         let _stranger: Vec<Place> = (0..100)
             .map(|_| pending.admit(from("2001:db8::2")))
             .collect();
-        assert!(!is_lost(&mut peer));
+        assert!(!is_evicted(&mut peer));
     }
 
     #[test]
-    fn all_places_are_free_again_in_the_end() {
+    fn dropping_all_connections_frees_all_slots() {
         let pending = Pending::new(2);
         let places: Vec<Place> = (0..9).map(|_| pending.admit(from("10.0.0.1"))).collect();
         drop(places);

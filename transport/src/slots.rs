@@ -3,6 +3,7 @@
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
 
+/// A limited number of slots. Each open connection occupies one.
 pub struct Slots {
     total: usize,
     per_peer: usize,
@@ -22,10 +23,11 @@ impl Slots {
         }
     }
 
+    /// Takes a slot for a connection, or returns `None` if either limit is reached.
     pub fn take(&self, peer: NodeId) -> Option<Slot<'_>> {
         let mut taken = self.taken.lock();
-        let own = taken.iter().filter(|&&other| other == peer).count();
-        (taken.len() < self.total && own < self.per_peer).then(|| {
+        let peer_count = taken.iter().filter(|&&other| other == peer).count();
+        (taken.len() < self.total && peer_count < self.per_peer).then(|| {
             taken.push(peer);
             Slot(self, peer)
         })

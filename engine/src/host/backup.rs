@@ -23,6 +23,7 @@ impl<M: StateMachine> Host<M> {
     /// See [`ExportError`].
     pub fn export(&self, group: GroupId) -> Result<(Snapshot, Box<dyn SnapshotIn>), ExportError> {
         let store = &self.inner.parts.snapshots;
+        // `of` lists the group's snapshots, oldest first.
         let newest = store.of(group).pop();
         let snapshot = newest.ok_or(ExportError::NoSnapshot(group))?;
         let file = store.load(group, snapshot.index)?;
@@ -78,8 +79,10 @@ impl<M: StateMachine> Host<M> {
             term,
             membership: Box::new(membership),
         };
-        // A separate task cannot be cancelled by the caller. Otherwise: 1. the caller goes away while the file is written; 2. the
-        // group is not started, and the file is not deleted; 3. the next import of this group starts from that old state.
+        // The import runs in its own task, so that the caller cannot cancel it. Otherwise:
+        // 1. The caller drops the future while the file is written.
+        // 2. The group is not started, and the file is not deleted.
+        // 3. The next import of this group starts from that old state.
         let importing = tokio::spawn(Arc::clone(&self.inner).save_and_start(group, snapshot, view));
         importing.await.map_err(|_| BootstrapError::Stopped)?
     }
@@ -106,12 +109,13 @@ impl<M: StateMachine> Inner<M> {
         let (saved, view) = saved.await.map_err(|_| BootstrapError::Stopped)?;
         saved?;
         if !view.is_written {
+            // The store has skipped the write, because a file with this index exists. That file may hold another state.
             let what = "an earlier import has left it, and the next start of this node deletes it";
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
         let response = self.call_shard(group, |reply| ShardInput::Import(group, snapshot, reply));
-        // A missing response means that the host is stopping. The group may have started from the file. If it has not, the next
-        // start deletes the file.
+        // A missing response means that the host is stopping. The file stays, because the group may have started from it. If the
+        // group has not started, the node deletes the file when it restarts.
         let started = response.await.ok_or(BootstrapError::Stopped)?;
         // The file is deleted only if the group is certainly absent, because an existing group may have started from it.
         if started.is_err() && self.is_absent(group).await {
@@ -125,7 +129,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
-        // A group that moves between shards during the query can be missed.
+        // A group can move between the host's event loops (shards). The query can miss it if any move happens meanwhile.
         let moves = self.shard_map.moves();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());

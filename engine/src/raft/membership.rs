@@ -25,8 +25,8 @@ use crate::types::{Index, NodeId};
 /// The maximum number of members in a group. A quorum of more than a few voters only adds latency.
 pub const MAX_MEMBERS: usize = 64;
 const ENCODING_VERSION: u8 = 3;
-/// The encoding version that appends the command formats. It is used only if they differ from the default.
-const WITH_FORMATS: u8 = 4;
+/// The encoding version that also stores [`Membership::formats`]. It is used only if that field differs from its default.
+const ENCODING_VERSION_WITH_FORMATS: u8 = 4;
 
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn put_members(out: &mut BytesMut, members: &BTreeMap<NodeId, Member>) {
@@ -46,7 +46,7 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// A record replaces an earlier one with the same id: see [`crate::compat::notes`].
+/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id, which [`crate::compat::notes`] relies on.
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
@@ -185,15 +185,15 @@ pub struct Membership {
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The command formats that the members support, which determine the format that the group may use.
+    /// The versions of the command encoding that the members can apply. They determine the version that the group may use.
     pub formats: Formats,
 }
 
 /// The outgoing half of a joint configuration (Raft §6).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Joint {
-    /// The voters before the change.
-    /// A member of both halves has its incoming role, except that a demoted voter keeps its vote here.
+    /// The voters before the change. A member of both halves has the same role in both, with one exception: a voter that becomes a
+    /// learner is still a voter here.
     pub outgoing: BTreeMap<NodeId, Member>,
     /// Whether the leader leaves the joint configuration as soon as it is applied.
     pub auto_leave: bool,
@@ -244,12 +244,13 @@ impl Membership {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
         out.put_u8(if has_formats {
-            WITH_FORMATS
+            ENCODING_VERSION_WITH_FORMATS
         } else {
             ENCODING_VERSION
         });
         out.put_u64_le(self.index.0);
         put_members(&mut out, &self.members);
+        // One byte gives the kind of configuration: 0 is simple, 1 is joint, and 2 is joint with `auto_leave`.
         match &self.joint {
             None => out.put_u8(0),
             Some(joint) => {
@@ -262,7 +263,8 @@ impl Membership {
             out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known);
         }
-        // The digests of the initial members and the history summary are optional additions (see `compat/notes.rs`).
+        // Two optional items follow the rules of `compat/notes.rs`, so that earlier releases skip them: digests of the group's
+        // initial members (`founders`), and a summary of the log. Replicas compare them to detect a group that was created twice.
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -276,7 +278,7 @@ impl Membership {
             ..Formats::default()
         };
         let version = bytes.try_get_u8().map_err(malformed)?;
-        if !matches!(version, ENCODING_VERSION | WITH_FORMATS) {
+        if !matches!(version, ENCODING_VERSION | ENCODING_VERSION_WITH_FORMATS) {
             return Err(MembershipError::Malformed);
         }
         let index = Index(bytes.try_get_u64_le().map_err(malformed)?);
@@ -290,7 +292,7 @@ impl Membership {
             _ => return Err(MembershipError::Malformed),
         };
         let incarnations = take_incarnations(&mut bytes)?;
-        if version == WITH_FORMATS {
+        if version == ENCODING_VERSION_WITH_FORMATS {
             formats.group_format = bytes.try_get_u32_le().map_err(malformed)?;
             formats.known = take_formats(&mut bytes)?;
         }
@@ -315,10 +317,10 @@ impl Membership {
             .as_ref()
             .map_or(&no_members, |joint| &joint.outgoing);
         let with_role = |role: MemberRole| self.members.iter().filter(move |(_, m)| m.role == role);
-        let is_leaving = |id: &NodeId| outgoing.contains_key(id);
+        let is_outgoing_voter = |id: &NodeId| outgoing.contains_key(id);
         let (learners_next, learners) = with_role(MemberRole::Learner)
             .map(|(&id, _)| id)
-            .partition(is_leaving);
+            .partition(is_outgoing_voter);
         let voters = self.members.iter().filter(|(_, m)| m.role.votes());
         let witness =
             |(&id, member): (&NodeId, &Member)| (member.role == MemberRole::Witness).then_some(id);
@@ -460,7 +462,7 @@ impl SharedMemberships {
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
-        // Equality ignores the digests of the initial members, so an equal membership may still have other digests.
+        // `Membership`'s equality ignores `founders` (the digests of the initial members), so they are compared separately.
         if shared.formats.founders.0 == replica.membership.formats.founders.0 {
             replica.membership = shared;
         }

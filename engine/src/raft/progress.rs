@@ -25,7 +25,7 @@ pub enum ProgressState {
     Snapshot(Index),
 }
 
-/// The message that is scheduled for a peer. A later variant includes the earlier ones.
+/// The message that is scheduled for a peer. The variants are ordered: if two are scheduled, the later one is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Wanted {
     /// No message.
@@ -60,7 +60,7 @@ pub struct Progress {
     pub state: ProgressState,
     /// Whether the peer has responded since the last quorum check (thesis §6.2).
     pub recent_active: bool,
-    /// An upper bound for the index of the change that added the peer.
+    /// An upper bound for the index of the configuration change that added the peer.
     added_by: Index,
     /// The leader's tick at the peer's last response.
     last_response_tick: Option<u64>,
@@ -72,7 +72,7 @@ pub struct Progress {
     pub state_missing: Option<Index>,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
-    /// Whether the peer's last acknowledgement was for an empty log, as it is after an ignored snapshot.
+    /// Whether the peer's last response acknowledged index 0. A peer responds in that way when it has ignored a snapshot.
     pub(super) has_declined_snapshot: bool,
     /// Whether a snapshot transfer has just ended. The transfer uses its own connection, so an older request for a snapshot may
     /// still arrive.
@@ -81,7 +81,7 @@ pub struct Progress {
     pub snapshot_retry: Retry,
     /// The highest commit index that was sent to the peer.
     sent_commit: Index,
-    /// The highest index whose commit a client of the peer waits for.
+    /// The highest index of a proposal that the peer has forwarded. Its client waits until the peer learns of that commit.
     awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
@@ -113,8 +113,8 @@ impl Retry {
         tick >= self.next_attempt_tick
     }
 
-    /// Records a failure at `tick`. `initial_ticks` is the initial interval in ticks, and `draw` picks a random number from a
-    /// range.
+    /// Records a failure at `tick`, and schedules the next attempt. `initial_ticks` is the interval after the first failure.
+    /// `draw` returns a random number in a range.
     pub fn on_failure(
         &mut self,
         tick: u64,
@@ -176,7 +176,8 @@ impl Progress {
         Self { added_by, ..self }
     }
 
-    /// Whether the peer holds the change that added it. Until then, an earlier replica on its node may still be deleted.
+    /// Whether the peer has stored the configuration change that added it. Until then, the responses may come from an earlier
+    /// replica on the same node, which may still be deleted.
     pub(super) fn holds_own_addition(&self) -> bool {
         self.matched > Index::ZERO && self.matched >= self.added_by
     }
@@ -188,7 +189,7 @@ impl Progress {
         self.last_response_tick = Some(tick);
     }
 
-    /// Excludes `ticks` of quiescence, in which no response was due, from the time since the peer's last response.
+    /// Excludes `ticks` from the time since the peer's last response. The group was idle then and sent no heartbeats.
     pub fn on_rested(&mut self, ticks: u32) {
         if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
@@ -297,7 +298,7 @@ impl Progress {
         self.awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer waits for a newer commit index than it was sent. All peers wait for the commits up to `urgent_commit`.
+    /// Whether the peer waits for a newer commit index than it was sent. Every peer counts as waiting up to `urgent_commit`.
     pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.awaited_commit.max(urgent_commit)
     }
@@ -406,7 +407,8 @@ impl Progress {
 
     /// Handles a request for a snapshot that covers `from`. It is ignored during a transfer, and the peer repeats it if necessary.
     ///
-    /// Index zero means that the peer has left and is joining again, so it has none of the entries that it acknowledged before.
+    /// A `from` of zero means that the peer is a joining replica. It has no entries, even if an earlier replica on its node has
+    /// acknowledged some.
     pub fn on_state_missing(&mut self, from: Index) {
         if std::mem::take(&mut self.expects_stale_request) && from == Index::ZERO {
             return; // a joiner that does lack the state asks again at the next heartbeat

@@ -15,7 +15,7 @@ use crate::block::EntryKind;
 use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
-/// The most proposals that one response may cover. It is far above what one message forwards, and bounds the work for a bad count.
+/// The maximum number of proposals in one response. No valid response comes near it. It bounds the work that a bad count causes.
 const MAX_PROPOSALS_PER_RESPONSE: u32 = 1 << 16;
 /// The overhead that is counted for each forwarded proposal, so that the size limit also splits a batch of tiny ones.
 const FORWARDED_OVERHEAD_BYTES: usize = 16;
@@ -113,7 +113,8 @@ impl Group {
         self.send_propose_response(from, first_request, count, Err(reason));
     }
 
-    /// Returns the total size of the unapplied proposals in a leader's log, or 0 on any other replica.
+    /// Returns the total size of the proposals in a leader's log that are not applied yet, including committed ones. Returns 0 on
+    /// any other replica.
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
             Role::Leader(leader) => leader.reserved_bytes(),
@@ -145,8 +146,9 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// For a peer's own removal, `expected` is an upper bound for the configuration's index. A quarantined replica, which may have
-    /// lost its log, knows a committed index, but not the index of the last change ([`super::extensions::quarantine`]).
+    /// `change.expected` normally must equal the index of the current configuration. For a peer's own removal, it is only an upper
+    /// bound. A peer that has lost its log knows a committed index, but not the index of the last configuration change
+    /// ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -170,6 +172,7 @@ impl Group {
         outcome: Result<Index, Refusal>,
     ) {
         if let Ok(first) = outcome {
+            // A client of that peer waits for these entries, so the leader sends it the commit index as soon as they commit.
             self.await_commit(to, Index(first.0 + u64::from(count)).prev());
         }
         self.send(
@@ -219,6 +222,8 @@ impl Group {
     }
 
     /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
+    ///
+    /// The leader's `survivors` is set during a quorum recovery, in which an operator shrinks the group to its surviving members.
     pub(super) fn append_proposal(
         &mut self,
         kind: EntryKind,
@@ -244,9 +249,11 @@ impl Group {
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
             return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }
+        // After a restart, the log must be scanned for configuration changes. Until then, the kinds of its entries are unknown.
         if self.log.has_unknown_kinds() {
             return Err(Refusal::NoLeader); // an unscanned entry may remove this leader
         }
+        // The proposal is refused if the unapplied proposals would exceed their size limit.
         leader.reserve_bytes(
             self.log.applied(),
             payload.len(),

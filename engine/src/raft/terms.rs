@@ -8,7 +8,7 @@
 //! - An **incarnation** is the random id of a node's data directory. A wiped node returns with another one.
 //! - A **quarantined** replica (`is_lost`) may have lost votes or entries, and takes no part in Raft.
 //! - In a **quorum recovery**, an operator shrinks a group to its surviving members and excludes the rest. Each recovery advances
-//!   the term by a large fixed step, so a term shows how many have preceded it.
+//!   the term by a large fixed step, so the number of earlier recoveries can be computed from a term.
 //!
 //! # Messages from non-members
 //!
@@ -34,15 +34,16 @@ use super::rpc::{Incoming, Rpc, Sender};
 use crate::compat::messages::{self, Nonces};
 use crate::types::{NodeId, Term};
 
-/// The highest plausible term. A replica that has stored a higher one is quarantined: its disk is treated as damaged.
-/// It would otherwise drive up the term of its group.
+/// The highest plausible term. A replica that has stored a higher one treats its disk as damaged, and is quarantined. Otherwise it
+/// would spread that term to its group.
 pub(super) const LAST_TERM: Term = Term(u64::MAX / 2);
-/// The most by which one message can raise a replica's term. It equals over a hundred years of one election per second.
+/// The maximum increase of a replica's term by one message. One election per second would need over a hundred years for it.
 /// Reaching the largest term thus takes four billion messages.
 const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
-    /// Decodes a message, and checks that its sender shares this replica's history ([`super::extensions::history`]).
+    /// Decodes a message, and checks that the sender's log has the same origin as this replica's ([`super::extensions::history`]).
+    /// For example, a group that was bootstrapped twice has two unrelated logs.
     pub(super) fn on_message(&mut self, envelope: Envelope) {
         if envelope.to != self.node || envelope.from == self.node {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
@@ -51,7 +52,9 @@ impl Group {
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
+        // Incarnation 0 means none. The origins are compared only if both nodes have an incarnation.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
+        // The decoder needs these nonces to recognise the responses to this replica's own requests.
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
             barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
@@ -67,7 +70,8 @@ impl Group {
     /// Checks the sender's membership, incarnation and term, and then calls the message's handler.
     pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
-        // A joining or quarantined replica needs this committed index from any sender, because it may not know the members.
+        // A barrier is a recent commit index, which a joining or quarantined replica requests before it takes part in the group.
+        // Any sender may provide it, because such a replica may not know the members.
         if let Rpc::BarrierResponse { index, .. } = rpc {
             return self.on_barrier_response(term, index);
         }
@@ -90,6 +94,7 @@ impl Group {
         if !self.configuration.contains(from) && self.refuses_non_member(from, term, &rpc) {
             return;
         }
+        // A replica that is starting a quorum recovery handles some messages itself during its pre-vote.
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
@@ -145,11 +150,12 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
+                    // The sender may lack entries that this replica knows to be committed.
                     Coverage::Unknown,
                 );
             }
             Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
-            // The steps before the dispatch have handled these. The term is the whole content of `StaleTerm`.
+            // The checks before this function have already handled these. `StaleTerm` carries nothing but its term.
             Rpc::HistoryRequest { .. }
             | Rpc::HistoryUnsupported
             | Rpc::BarrierResponse { .. }
@@ -248,9 +254,10 @@ impl Group {
         }
     }
 
-    /// Whether a leader's lease may depend on this replica, because it has recently responded to a heartbeat or restarted.
+    /// Whether this replica has promised not to vote, because a leader's read lease may depend on it. Each heartbeat response is
+    /// such a promise for one election timeout. A restart counts as one too, because the promise is not stored.
     ///
-    /// The promise not to vote outlasts its term. Otherwise:
+    /// The promise still holds after the term changes. Otherwise:
     ///
     /// 1. A follower responds to a heartbeat.
     /// 2. A delayed response moves it to a candidate's term, in which it knows no leader.
@@ -293,7 +300,7 @@ impl Group {
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two histories.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
-            // These messages pass. One of an older term changes nothing, and its sender learns the current term.
+            // These messages pass. A message of an older term changes nothing, and its sender learns the current term.
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }

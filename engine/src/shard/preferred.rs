@@ -1,10 +1,12 @@
 //! Schedules the leadership transfers that balance leaders across nodes.
 //!
 //! Each group has a [preferred leader](crate::raft::extensions::placement). A node **requests** the leadership of the groups that
-//! prefer it. A node that leads too many groups **offers** some to other voters. Its [`Spread`] keeps the counts for that.
+//! prefer it. A node that leads too many groups **offers** some of these leaderships to other voters.
 //!
-//! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing. The Raft core's `misses_leadership`
-//! means that the replica is the preferred leader, does not lead, and should request the leadership.
+//! A node runs its groups on several event loops, called shards. They share one [`Spread`], which counts the groups that the node
+//! leads and sets a limit for that number.
+//!
+//! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +27,10 @@ const MAX_REQUESTS_PER_TICK: usize = 32;
 /// The delay doubles after each unsuccessful request, up to this many times. The leader may have a reason to refuse.
 const MAX_DOUBLINGS: u32 = 8;
 
-/// The scheduled leadership requests of a shard. Each has its tick, its group, and the number of earlier attempts.
+/// The scheduled leadership requests of a shard.
 #[derive(Debug, Default)]
 pub(super) struct LeadershipRequests {
+    /// Each request is `(due tick, group, number of earlier attempts)`.
     scheduled: BTreeSet<(u64, GroupId, u32)>,
     /// Whether requests are suspended, because the node is unhealthy or is transferring its leaderships away.
     pub is_suspended: bool,
@@ -36,6 +39,8 @@ pub(super) struct LeadershipRequests {
 impl<P, R> Replica<P, R> {
     /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
+        // Tick 0 means that no request is scheduled. `misses_leadership` is true for a preferred leader that should lead and does
+        // not. If it is false, the call below only cancels the scheduled request.
         if self.leadership_request_tick == 0 || !self.raft.misses_leadership() {
             self.schedule_leadership_request(turn, 0);
         }
@@ -56,6 +61,8 @@ impl<P, R> Replica<P, R> {
         });
         let mut spread = turn.spread.lock();
         spread.set(self.group, leadable);
+        // A leadership that arrived without a request, for example by an operator's transfer, is not offered to other nodes. That
+        // restriction ends when the former leader can no longer lead the group.
         spread.allow_offer_unless_voter(self.group, |former_leader| {
             configuration.may_lead(former_leader)
         });
@@ -72,13 +79,15 @@ impl<P, R> Replica<P, R> {
         if is_transfer {
             spread.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
+            // The sender wants to lead again, so the leaderships that it has transferred to this node may be offered again.
             spread.allow_offers_from(envelope.from);
         } else if self.accepts_offers(turn) && spread.record_request_if_below_limit(self.group) {
             self.raft.request_leadership();
         }
     }
 
-    /// Whether the replica accepts offers. It accepts none in the first `lead_again_ticks` after the node's start.
+    /// Whether the replica accepts offers. It accepts none if balancing is disabled, in the first `lead_again_ticks` after the
+    /// node's start, or if its node is set to campaign later than others (`election_priority` above 0).
     fn accepts_offers(&self, turn: &Turn<P, R>) -> bool {
         let has_waited_since_start =
             (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
@@ -129,6 +138,7 @@ impl<P, R> Shard<P, R> {
         drop(spread);
         for group in offers {
             self.with_replica(group, |replica, turn| {
+                // An idle replica receives no ticks, so its clock must catch up before any input.
                 replica.pass_skipped_ticks(turn.ticks);
                 replica.raft.offer_leadership();
                 replica.mark_dirty(turn);
@@ -160,6 +170,7 @@ impl<P, R> Shard<P, R> {
             };
             let may_request = replica.raft.misses_leadership() && replica.can_lead(turn);
             if may_request && !turn.spread.lock().record_preferred_request(group) {
+                // The node already leads as many groups as its limit allows. The delay is not doubled for that.
                 replica.schedule_leadership_request(turn, attempts);
                 continue;
             }

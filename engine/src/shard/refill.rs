@@ -1,12 +1,12 @@
-//! Repairs a replica whose state is damaged or whose log cannot be read. Rebuilding the state is called a **refill**.
+//! Repairs a replica whose state is damaged or whose log cannot be read.
 //!
 //! If the state fails at an entry, the replica tries these remedies in order. It goes to the next one if the state fails again
 //! without getting past that entry.
 //! 1. It restores its own snapshot, and replays its log.
 //! 2. It gets a snapshot from a peer.
-//! 3. It waits, and then starts again at step 1. It also does so if no snapshot arrives. The wait doubles in each round.
+//! 3. It waits, and then starts again at step 1. The wait doubles in each round. A new round also starts if no snapshot arrives.
 //!
-//! The replica serves no requests during a refill, and leads only while no other member can. Other groups are unaffected.
+//! The replica serves no requests during a repair, and leads only while no other member can. Other groups are unaffected.
 //!
 //! An unreadable entry that is already applied is compacted once a snapshot covers it. If the entry is not applied yet, a snapshot
 //! that covers it replaces the state. That is the replica's own snapshot if possible, and a peer's otherwise.
@@ -119,6 +119,7 @@ impl Failures {
 impl<P, R> Replica<P, R> {
     /// Returns the failure that keeps this replica from serving, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
+        // `transitions` holds rarely needed state, and is allocated only while that state is in use.
         self.transitions.as_ref()?.failures.current.as_ref()
     }
 
@@ -194,6 +195,7 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {next_step}");
+        // The pending apply tasks and configuration changes belong to the failed state, so they are dropped.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         self.step(turn, input);
@@ -220,8 +222,9 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Requests a snapshot for a former witness. The group has removed it and re-added it as a member with data, before this
-    /// replica was deleted. Its log has no payloads. Without a snapshot, it would serve only the writes since that change.
+    /// Requests a snapshot for a former witness, whose log has no payloads. Without a snapshot, it would lack all earlier writes.
+    ///
+    /// This happens if the group removes a witness and adds it again as a member with data, before the replica is deleted.
     pub(super) fn request_state_as_former_witness(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().held_apply_tasks = None;
         self.raft.evict_entries(); // missing payloads are detected only on a read from disk, not from the cache
@@ -239,7 +242,7 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it is a witness now, which has no data".to_owned());
         self.stop_serving(turn, error);
-        turn.out.wants_turn = true;
+        turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
     }
 
     /// Handles an entry that the log cannot read.

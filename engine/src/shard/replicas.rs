@@ -1,4 +1,4 @@
-//! The map of a shard's replicas.
+//! The map of the replicas that one shard (an event loop for many Raft groups) runs.
 //!
 //! It counts look-ups, so that tests can check the cost of a turn (one iteration of the shard's loop). That cost must depend on
 //! the turn's inputs, and not on the number of idle groups.
@@ -11,7 +11,7 @@ use super::replica::Replica;
 use crate::prefetch;
 use crate::types::GroupId;
 
-/// All replicas of a shard, by group.
+/// All replicas of a shard, by group. `P` and `R` are the handles of clients that wait for a proposal and for a read.
 pub(super) struct Replicas<P, R> {
     /// The replicas are boxed, which keeps the table small for look-ups.
     by_group: FxHashMap<GroupId, Box<Replica<P, R>>>,
@@ -48,7 +48,7 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Loads the table entries of these replicas into the CPU cache. In a batch, the CPU waits for several of them at once.
+    /// Prefetches the hash table entries of these groups into the CPU cache. Doing so for a whole batch overlaps the cache misses.
     pub(super) fn prefetch_table_entries(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
             if let Some(replica) = self.by_group.get(&group) {
@@ -57,10 +57,12 @@ impl<P, R> Replicas<P, R> {
         }
     }
 
-    /// Loads the next three replicas into the CPU cache, as a pipeline. A replica passes through three consecutive calls:
-    /// 1. As the third, its own struct is loaded.
-    /// 2. As the second, the data that the struct points to is loaded (`prefetch_near`).
-    /// 3. As the first, the data that is two pointers away is loaded (`prefetch_far`).
+    /// Prefetches the next three replicas into the CPU cache. The caller calls this before each replica that it processes.
+    ///
+    /// Following a pointer needs the data that holds it, so each replica is loaded in steps, over three consecutive calls:
+    /// 1. While it is third in `groups`, its own struct is loaded.
+    /// 2. While it is second, the data that the struct points to is loaded (`prefetch_near`).
+    /// 3. While it is first, the data that is two pointers away is loaded (`prefetch_far`).
     pub(super) fn prefetch(&self, mut groups: impl Iterator<Item = GroupId>) {
         let mut next = || groups.next().and_then(|group| self.by_group.get(&group));
         let (first, second, third) = (next(), next(), next());

@@ -1,6 +1,6 @@
 //! Decides how long a replica keeps data that only its peers need: snapshot files, and entries that its durable state covers.
 //!
-//! A leader delays compaction for a live peer, within the node's [`PeerBudget`]. Otherwise:
+//! A leader delays compaction while a live peer needs the entries, up to the node's limit for them ([`PeerBudget`]). Otherwise:
 //! 1. A peer receives a large snapshot, which takes minutes.
 //! 2. The log is compacted beyond that snapshot meanwhile.
 //! 3. The peer needs another snapshot, and the cycle repeats.
@@ -8,8 +8,8 @@
 //! The entries that are kept only for peers are the group's **backlog**. A **sweep** visits the replicas that retain data, about
 //! once a second, and deletes what is no longer needed. It does not wake idle groups.
 //!
-//! The node's [space account](crate::space) counts a new snapshot file as a **loan**: a temporary use of disk space. It **recalls**
-//! the loan if it needs the space back. **Settling** a loan makes that use permanent.
+//! A new snapshot file is a **loan** from the node's [account of free disk space](crate::space): the account treats its bytes as
+//! free, and can demand the file's deletion when it needs them. A file that stays permanently must stop being a loan.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -29,7 +29,7 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 const FILE_GRACE: Duration = Duration::from_secs(15);
 /// Replaces [`FILE_GRACE`] while disk space is low.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
-/// Election timeouts of silence after which a peer that was sent a snapshot counts as dead. The transfer delays its responses.
+/// A peer that was sent a snapshot counts as dead after this many election timeouts of silence. A transfer delays its responses.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// The parameters of one sweep, which are the same for all replicas.
@@ -105,6 +105,7 @@ impl<P, R> Replica<P, R> {
         self.has_backlog()
             || self.retention.follows_snapshot
             || self.retention.has_loan
+            // `reservation` holds the disk space and the transfer slot for the next snapshot file.
             || self.reservation.needs_sweep()
             || self.has_unneeded_file(turn)
     }
@@ -116,6 +117,7 @@ impl<P, R> Replica<P, R> {
         } else {
             1
         };
+        // The log can continue only from a snapshot at this index or later.
         let min_snapshot_index = self.raft.log().state_floor();
         let newest = self.snapshots.newest().map(|snapshot| snapshot.index);
         self.raft
@@ -188,7 +190,7 @@ impl<P, R> Replica<P, R> {
     /// 1. An imported group gets a second voter, which fails before its snapshot arrives.
     /// 2. The file is deleted.
     /// 3. Damage to this replica's state can no longer be repaired.
-    fn has_copy_elsewhere(&self, index: Index) -> bool {
+    fn other_voter_has_state(&self, index: Index) -> bool {
         let raft = &self.raft;
         // On a follower, the leader has the state. A leader needs a voter with data that lags 0 entries behind `index`.
         let mut peers = raft.progress();
@@ -198,9 +200,11 @@ impl<P, R> Replica<P, R> {
 
     /// Compacts the backlog as far as the peers allow, and deletes the snapshot files that have expired.
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
+        // An idle replica receives no ticks, so its clock must catch up first.
         self.pass_skipped_ticks(turn.ticks);
         self.compact_up_to(turn, self.lowest_needed_index());
         self.sweep_reservation(turn);
+        // A file whose peer keeps refusing it does not count as in use while another snapshot waits for disk space.
         let yields_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
         let is_file_in_use =
             (self.live_peer_needs_snapshot(1) && !yields_space) || self.awaits_state();
@@ -218,10 +222,11 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is.
+    /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is needed for something else.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
-        // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet.
+        // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet,
+        // because a write of the replica's metadata (its description) is pending.
         if last > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
@@ -231,15 +236,16 @@ impl<P, R> Replica<P, R> {
         let is_obsolete = last < log.first().prev();
         let account = &turn.peer_budget.account;
         let should_delete = if account.is_recalled(self.group) {
-            true
+            true // the account needs the file's space back
         } else if self.saves_by_flush(turn) {
-            // The state is durable without a file, so the file serves only peers.
-            is_obsolete || (idle >= sweep.grace && self.has_copy_elsewhere(last))
+            // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
+            is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(last))
         } else if self.has_unneeded_file(turn) {
             self.save_fallback(turn); // a new snapshot replaces both the uninstalled file and the replica's own
             false
         } else if self.retention.has_loan && !idle.is_zero() {
-            // The replica needs the file to repair its own state. Keep it if the disk has enough space.
+            // The replica needs the file to repair its own state. `settle` ends the loan if the disk has enough space, and the file
+            // then stays. Otherwise the file is deleted after the grace period.
             self.retention.has_loan = !account.settle(self.group);
             self.retention.has_loan && idle >= sweep.grace
         } else {
@@ -281,6 +287,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let turn = &mut self.turn;
+        // `wants_spares` is true if free space is low, or if a request for space was refused since the previous sweep.
         let is_space_low = turn
             .peer_budget
             .account

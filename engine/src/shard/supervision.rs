@@ -1,9 +1,11 @@
-//! The state through which a node's control plane changes the behaviour of its shards.
+//! The state that a node's control plane shares with its shards, which are the event loops that run the Raft groups.
 //!
 //! The **control plane** is the part of a server that manages its groups. It stores its own data in Raft groups too.
 //!
-//! An **outcast** is a replica that a quorum recovery has left out. A node with a control plane keeps it until it is **exported**,
-//! which saves its data to a file. A server in etcd mode also keeps its outcast in this way. Other nodes use the default values.
+//! An operator can recover a group that has lost its quorum by shrinking it to the surviving members. A replica that was left out
+//! is an **outcast**. It may hold the last copy of a write, so the node keeps it until it is **exported**: saved to a file.
+//!
+//! A node with a control plane does this, and so does a server in etcd mode. Other nodes leave this state at its default.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -21,6 +23,7 @@ pub struct Supervision {
     pub(super) writers: super::pacing::Writers,
     /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
     first_control_group: OnceLock<GroupId>,
+    /// The groups whose local replica is an outcast.
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
     /// Replicas other than outcasts that wait for an export ([`super::exports`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
@@ -29,17 +32,17 @@ pub struct Supervision {
 }
 
 impl Supervision {
-    /// Announces that the node has a control plane. Its own groups have the id `first_control_group` and all higher ids.
+    /// Records that the node has a control plane. The control plane's groups have the id `first_control_group` and all higher ids.
     pub fn begin(&self, first_control_group: GroupId) {
         self.first_control_group.get_or_init(|| first_control_group);
     }
 
-    /// Whether a replica has stopped because of a recovery. It stays until the control plane discards it.
+    /// Whether the group's local replica is an outcast. Such a replica is stopped, and stays until the control plane discards it.
     pub fn is_outcast(&self, group: GroupId) -> bool {
         self.outcasts.lock().contains(&group)
     }
 
-    /// Announces that the node exports each replica of [`Self::unexported`], and then discards it.
+    /// Records that the node will export each replica that [`Self::unexported`] lists, and discard it afterwards.
     pub fn begin_exports(&self) {
         self.has_exports.store(true, Ordering::Relaxed);
     }
@@ -57,10 +60,10 @@ impl Supervision {
         self.first_control_group.get().is_some()
     }
 
-    /// Returns whether the log has space ("room") for a group's new entries, given the general answer `room`.
+    /// Returns whether the log has space for a group's new entries. `room` is the log's result for an ordinary group.
     ///
-    /// The log sets some space aside for a full disk. The control plane's groups may use that reserve, because their commands free
-    /// space. A group for which [`Log::has_reserve_for`] is true may use it too.
+    /// The log keeps a reserve of space for the time when the disk is full. The control plane's groups may use it, because their
+    /// commands free space. A group for which [`Log::has_reserve_for`] is true may use it too.
     pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
         let is_control_group = || {
             self.first_control_group

@@ -1,8 +1,10 @@
-//! The context that a shard passes to each replica during a **turn**, which is one iteration of its event loop.
+//! The context that a shard passes to each of its replicas.
 //!
-//! It holds the settings, the time, the shared budgets, and the output of the current turn. Most fields outlive the turn.
+//! A shard is an event loop that runs many Raft groups, and a **turn** is one iteration of that loop. [`Turn`] holds the settings,
+//! the time, the shared budgets, and the output of the current turn. Most of its fields keep their values between turns.
 //!
-//! The **core** is a replica's Raft state machine. The **apply stage** is the worker that applies committed entries.
+//! Each replica has a **core**, which implements the Raft protocol without I/O. A separate worker, the **apply stage**, applies the
+//! committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +34,7 @@ use crate::snapshot::Travelling;
 use crate::traits::{Log, LogError, PeerAddress, Room};
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// The state that all replicas of a shard share.
+/// The state that all replicas of a shard share. `P` and `R` are the handles of clients that wait for a proposal and for a read.
 pub(super) struct Turn<P, R> {
     pub config: Config,
     /// The Raft limits, which are the same for all groups.
@@ -42,7 +44,7 @@ pub(super) struct Turn<P, R> {
     pub keeps_state: bool,
     /// The size of a group's snapshot, as the state machine estimates it.
     pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
-    /// Asks the state machine whether a command is free of client data.
+    /// Asks the state machine whether a command is only maintenance. A log with no other commands holds no client data.
     pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
     pub ticks: u64,
@@ -54,7 +56,7 @@ pub(super) struct Turn<P, R> {
     pub room: Room,
     /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
     pub is_over_uncommitted_budget: bool,
-    /// Whether several groups have written to the log recently.
+    /// Whether several groups have written to the log recently. A leader then delays the proposals of a busy group.
     pub log_sharing: LogSharing,
     /// The error that has stopped the shard permanently. It then acknowledges and serves nothing.
     pub fenced: Option<LogError>,
@@ -65,7 +67,7 @@ pub(super) struct Turn<P, R> {
     pub dirty: Vec<GroupId>,
     /// Replicas with configuration changes that the next turn passes to the core.
     pub groups_to_reconfigure: BTreeSet<GroupId>,
-    /// Replicas that the next turn deletes, each with the membership to record for it.
+    /// Replicas that the next turn deletes. The node keeps the given membership as the record of each removal.
     pub scheduled_removals: BTreeMap<GroupId, Membership>,
     /// The encoded replica metadata to write in this turn.
     pub descriptions: BTreeMap<GroupId, Bytes>,
@@ -73,6 +75,7 @@ pub(super) struct Turn<P, R> {
     pub memberships: SharedMemberships,
     /// Decides which replicas receive ticks.
     pub clocks: Clocks,
+    /// Detects peers that have sent nothing for an election timeout.
     pub silence: SilenceDetector,
     /// The scheduled requests for the leadership of groups that prefer this node.
     pub leadership_requests: LeadershipRequests,
@@ -100,9 +103,9 @@ pub(super) struct Turn<P, R> {
     pub groups_to_sweep: BTreeSet<GroupId>,
     /// The node's limits on the entries and snapshot files that are kept for peers.
     pub peer_budget: Arc<PeerBudget>,
-    /// The node's count of refused requests for disk space, as of the last sweep.
+    /// The number of requests for disk space that the node had refused at the last sweep. An increase means that space is low.
     pub space_refusals_seen: u64,
-    /// The state that is shared with the node's control plane.
+    /// The state that is shared with the node's control plane, which is the layer that manages its groups.
     pub supervision: Arc<Supervision>,
     /// Groups that behave as if the disk were full, which leaves the remaining space to other groups.
     pub groups_treated_as_full: Arc<BTreeSet<GroupId>>,
@@ -121,7 +124,7 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            // Only durable entries may be applied. Any other rule requires waiting for a write, which a shard never does.
+            // Only durable entries may be applied. The other rule needs a blocking log write, and a shard never blocks on the log.
             limits: Arc::new(Limits {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits
@@ -185,7 +188,7 @@ impl<P, R> Turn<P, R> {
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
-    /// Returns whether the log has space for new entries of this group.
+    /// Returns whether the log has space for new entries of this group. Some groups may use space that is reserved for a full disk.
     pub fn room_of(&self, group: GroupId) -> Room {
         if self.groups_treated_as_full.contains(&group) {
             Room::Full

@@ -1,7 +1,7 @@
 //! Limits the number of snapshot files that wait for their transfer to each peer.
 //!
-//! A file is written only when its transfer is about to start. A file that waited behind a thousand others would hold its
-//! space, and its group's log, for all that time.
+//! A snapshot file is written only when its transfer is about to start. A file that waited behind a thousand others would occupy
+//! disk space for all that time, and would keep its group's log from being compacted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 
 use crate::types::NodeId;
 
-/// The transport sends three files to one peer at a time, and one more is written meanwhile.
+/// This many files may always wait for one peer: the transport sends three at a time, and one more is written meanwhile.
 const MAX_FILES: u32 = 4;
 /// Small files are sent faster than they are written, so more of them may wait, up to this total size.
 const MAX_QUEUED_BYTES: u64 = 16 << 20;
-/// The minimum size with which a file is counted.
+/// A smaller file counts as this size, which bounds the number of tiny files.
 const MIN_FILE_BYTES: u64 = 64 << 10;
 
 /// The number and total size of the waiting files for each peer.

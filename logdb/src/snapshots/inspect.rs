@@ -30,8 +30,8 @@ pub struct SnapshotReport {
     pub problem: Option<String>,
 }
 
-/// Verifies every byte of the snapshots in a directory, including those already marked as damaged. The reports are sorted by
-/// group and index.
+/// Verifies every byte of the snapshots in a directory, including files that the node has renamed because they are damaged. The
+/// reports are sorted by group and index.
 ///
 /// # Errors
 /// [`Error::Io`]. Corruption is not an error: the reports describe it.
@@ -46,7 +46,7 @@ pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
         };
         match inspect_file(&disk, name, group, index) {
             Ok(report) => reports.push(report),
-            // The name is not a file, or a running node has deleted it meanwhile.
+            // The directory entry is not a regular file, or a running node has deleted it meanwhile.
             Err(error) if is_no_file(error.kind()) => {}
             Err(error) => return Err(Error::io("reading a snapshot")(error)),
         }
@@ -70,6 +70,7 @@ fn inspect_file(
         bytes: file.len()?,
         problem: None,
     };
+    // `Opened::read` checks the header, the length and the trailer. `verify` checks the rest.
     let checked = Opened::read(file).and_then(|opened| {
         report.term = Some(opened.header.snapshot.term.0);
         if (opened.header.group, opened.header.snapshot.index) != (group, index) {

@@ -1,7 +1,9 @@
-//! A fair queue for outgoing snapshots. Peers are served round robin, and no peer gets all slots if there are several.
+//! A fair queue for outgoing snapshot transfers (jobs). Each running job occupies one of a fixed number of slots.
 //!
-//! Otherwise: 1. a node behind a slow link returns with an empty disk; 2. thousands of groups queue a snapshot for it; 3. the
-//! snapshots for other peers wait behind them for hours.
+//! Peers are served round robin, and one peer never occupies all slots, unless there is only one slot. Otherwise:
+//! 1. A node behind a slow link returns with an empty disk.
+//! 2. Thousands of groups queue a snapshot for it.
+//! 3. The snapshots for other peers wait behind them for hours.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -47,10 +49,10 @@ impl<T> WaitQueue<T> {
         if self.running.len() >= self.max_running {
             return None;
         }
-        let share = (self.max_running - 1).max(1); // one slot stays free for other peers
+        let max_per_peer = (self.max_running - 1).max(1); // one slot stays free for other peers
         let count = |to: &NodeId| self.running.iter().filter(|peer| *peer == to).count();
-        let may_go = |to: &&NodeId| count(to) < share;
-        let peers = || self.waiting.keys().filter(may_go).copied();
+        let is_below_limit = |to: &&NodeId| count(to) < max_per_peer;
+        let peers = || self.waiting.keys().filter(is_below_limit).copied();
         let next = peers().find(|&to| Some(to) > self.last);
         let to = next.or_else(|| peers().next())?;
         let waiting = self.waiting.get_mut(&to)?;
@@ -85,8 +87,9 @@ mod tests {
     }
 
     #[test]
-    fn peers_take_turns_and_none_has_all_places() {
+    fn peers_are_served_round_robin_and_none_occupies_all_slots() {
         let mut queue = WaitQueue::new(3, 4);
+        // Each job is `(peer, number)`.
         for job in 0..5 {
             let pushed = queue.push(id(2), (2, job));
             assert_eq!(pushed.is_err(), job == 4, "too many wait");
@@ -105,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn one_place_serves_all_one_after_the_other() {
+    fn a_single_slot_serves_the_peers_in_turn() {
         let mut queue = WaitQueue::new(1, 9);
         for to in [2, 2, 3] {
             queue.push(id(to), to).expect("few wait");

@@ -10,19 +10,19 @@ use multiraft_engine::types::GroupId;
 
 use super::cluster::{Cluster, Subject};
 
-/// Lines of the trace that a failure prints.
+/// The number of trace lines that a failure prints.
 const SHOWN_LINES: usize = 12;
 
 /// The settings of one run of [`simulate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Simulation {
-    /// Decides all faults, delays and random numbers of the workload.
+    /// The seed that determines all faults, all delays, and the random numbers that the workload receives.
     pub seed: u64,
     /// The number of nodes. Each is a voter of every group.
     pub nodes: u32,
     /// The number of groups, with ids from 1 on.
     pub groups: u32,
-    /// The duration of workload and faults. A tick stands for 100 ms, and has one command on average.
+    /// How long the workload and the faults run. A tick simulates 100 ms, in which one command is proposed on average.
     pub ticks: u32,
 }
 
@@ -48,7 +48,7 @@ pub struct Report {
     pub crashes: u64,
     /// Partitions of the network.
     pub partitions: u64,
-    /// Snapshots that machines have written.
+    /// Snapshots that the state machines have written.
     pub snapshots: u64,
     /// Snapshots that running nodes have restored from a peer.
     pub installs: u64,
@@ -125,16 +125,17 @@ impl Debug for Failure {
 /// Runs a cluster of your state machine on this thread. It uses the real engine, log and snapshot files over a simulated disk,
 /// network and clock. Nodes crash, the network splits, messages are lost and reordered, and lagging replicas get snapshots.
 ///
-/// - `open` opens the machine in a directory, again after each crash.
+/// - `open` opens the state machine in a directory. It is called again after each crash.
 /// - `inspect` returns the state of a group, or a digest of it. It is called after every entry, and may assert your invariants.
 /// - `workload` makes a command for a group from a random number.
 ///
-/// A reference machine applies the committed entries one by one, without faults. Every output of every replica must equal the
-/// reference's, and so must its state after every batch, restore and restart. At the end all nodes lose power at once, and each
-/// replica must come back with every acknowledged command.
+/// A reference state machine applies the committed entries one by one, without faults. Each replica's outputs must equal those of
+/// the reference. Its state must also equal the reference's after every batch, restore and restart. At the end all nodes lose power
+/// at once, and each replica must come back with every acknowledged command.
 ///
-/// The machine's own directory is a real one, and a crash drops the machine without a flush. So a missing `fsync` of the machine
-/// is not found. A seed repeats a run exactly, unless the machine has threads or clocks of its own. Memberships do not change.
+/// The state machine's own directory is a real one, and a crash only drops the state machine without a flush. The simulation
+/// therefore cannot detect a missing `fsync` in it. A seed repeats a run exactly, unless the state machine has threads or clocks of
+/// its own. Memberships do not change.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};

@@ -1,20 +1,20 @@
-//! A replica that has found another history of its group.
+//! The behaviour of a replica that has found a peer with a different history of the same group.
 //!
 //! A second history arises when a group is bootstrapped twice, or restored from old disks. Replicas detect it by comparing
 //! **summaries** of their histories ([`super::lineage`]).
 //!
 //! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its summary again in each
-//! election timeout. The conflict is not stored, and the replica still votes within its own history. That history therefore serves
-//! again as soon as a quorum of its disks is back.
+//! election timeout. The conflict is not stored, and the replica still votes for peers that share its own history. These peers
+//! therefore serve clients again as soon as a quorum of them is back.
 //!
-//! An uncommitted entry is evidence of a conflict only in a leader's log. That evidence outlasts the leadership, until one side has
-//! a leader again.
+//! An uncommitted entry normally proves no conflict, because a leader may overwrite it. It is evidence only in a leader's own log.
+//! It remains evidence after that leader steps down, until one of the histories has a leader again.
 //!
 //! | The replica | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
-//! | Stops serving | It has no leader, and no quorum can elect one without the rivals, or none has for some time. |
-//! | Does not lead | The other history has this node as a member, and has a quorum or is the older one. |
+//! | Stops serving | It has no leader, and either a quorum needs the rivals' votes, or no leader was elected for some time. |
+//! | Does not lead | The other history has this node as a member, and that history has a quorum or is the older one. |
 //! | Rejoins in the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ const LEADERLESS_TIMEOUTS: u32 = 3;
 /// The bytes of the log that one step of the search for a client command reads.
 const SEARCH_BYTES: usize = 16 << 10;
 
-/// A replica's rivals, and the state of the search for client commands in its own log.
+/// A replica's rivals, and its search for client commands in its own log. A replica without such commands can be deleted safely.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
@@ -58,7 +58,7 @@ struct Rival {
     membership: Membership,
     /// Ticks since its last summary.
     silent_ticks: u32,
-    /// The term in which the rival's append has contradicted a committed entry.
+    /// The term in which the rival has sent an append that contradicts a committed entry of this replica.
     contradicted_in: Option<Term>,
 }
 
@@ -109,7 +109,8 @@ impl Group {
         !conflict.has_data && conflict.searched_up_to == end && !self.is_lost()
     }
 
-    /// Whether the replica has no client data, and a rival has recorded another incarnation (data directory) of its node.
+    /// Whether this node's disk was evidently wiped: the replica has no client data, and a rival has recorded another incarnation
+    /// (data directory id) for this node.
     pub(crate) fn is_wiped_to_rivals(&self) -> bool {
         let has_other_incarnation = |it: &Rival| {
             it.membership
@@ -138,7 +139,8 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
-        // This history still has its initial members, and has never recorded the rival. The rival's history has recorded this node.
+        // The rival's history has grown out of this node: it has recorded this node, while this history has never recorded the
+        // rival. This history also still has its initial members ("founders"), which the last condition checks.
         let rival_has_grown = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
@@ -169,7 +171,7 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// The log that would win an election then counts as a leader's. Otherwise:
+    /// In that case, the comparison of histories treats the log that would win an election as a leader's log. Otherwise:
     ///
     /// 1. A leader finds a replica whose committed entries it lacks, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
@@ -184,13 +186,13 @@ impl Group {
 
     /// Whether a rival whose append has contradicted a committed entry remains a rival, although the summaries show no conflict.
     ///
-    /// It does while it is in the term of that append, or while its log would win this replica's vote.
+    /// It remains one while it is in the term of that append, or while its log would win this replica's vote.
     ///
-    /// Later entries in the rival's log do not end the conflict, unless the sender has committed as much as this replica.
+    /// Entries of a later term in the rival's log end the conflict only if the rival has committed as much as this replica.
     /// Otherwise:
     ///
     /// 1. Two rivals lead in turn.
-    /// 2. Each gives the other a later entry.
+    /// 2. Each appends an entry of a later term to the other's log.
     /// 3. This replica keeps electing them.
     pub(in crate::raft) fn is_still_contradicting(
         &self,
@@ -208,7 +210,7 @@ impl Group {
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
-        // An unrelated node could report a membership in which it alone is the quorum.
+        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == crate::raft::Joins::Open
@@ -219,6 +221,7 @@ impl Group {
         }
         if is_new {
             self.learn_addresses(&membership);
+            // The rival receives this replica's membership and summary, so that it can detect the conflict too.
             self.send_report(sender.node, Rpc::HistoryResponse);
         }
         let rival = Rival {
@@ -248,6 +251,7 @@ impl Group {
             incarnation,
             term,
         };
+        // An append carries no membership, so the rival's is unknown until it sends a summary.
         self.on_rival(sender, Membership::default());
         if let Some(conflict) = &mut self.history.conflict
             && let Some(rival) = conflict.rivals.get_mut(&node)
@@ -294,7 +298,7 @@ impl Group {
 
     /// Continues the search for a client command in the log of a replica with rivals. A compacted entry counts as one.
     ///
-    /// `is_upkeep` identifies maintenance commands, which hold no client data.
+    /// `is_upkeep` returns true for a maintenance command, which holds no client data.
     pub(crate) fn search_for_data(
         &mut self,
         source: &mut dyn Source,
@@ -324,7 +328,8 @@ impl Group {
 
 /// Whether the block has a client command.
 ///
-/// Each command counts on a witness, which votes but stores no payloads. Its history still needs its vote.
+/// A witness stores no payloads, so all its commands count as client commands. That keeps it from being deleted while its history
+/// needs its vote.
 fn has_command(block: &Block, is_upkeep: &dyn Fn(&Bytes) -> bool) -> bool {
     let mut commands = block.entries().filter(|it| it.kind == EntryKind::Normal);
     commands.any(|entry| {

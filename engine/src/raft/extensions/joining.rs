@@ -17,7 +17,7 @@
 //! A replica is *joining* until step 4, and never campaigns in that time. A candidate can still ask for its vote: the node may have
 //! been added as a witness or directly as a voter, or the candidate may have an old configuration with an earlier replica of this
 //! node. The joining replica grants the vote only if it has its barrier, and if the candidate's log and applied configuration both
-//! reach the barrier's index. Its node also keeps the term and vote of an earlier replica, if it still has them.
+//! reach the barrier's index. It also starts with the term and vote of an earlier replica, if the node still stores them.
 //!
 //! # Stale requests
 //!
@@ -29,8 +29,8 @@
 //! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
 //!   For the same reason, it asks only when it has stored its barrier.
 //!
-//! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. A witness may return as a
-//! member with data before its old replica is deleted. Its log has no payloads, so it gets the state from a peer
+//! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. A former witness may be added
+//! as a member with data before its old replica is deleted. That replica's log has no payloads, so it gets the state from a peer
 //! (`shard/refill.rs`).
 
 use std::collections::BTreeSet;
@@ -75,7 +75,7 @@ pub(in crate::raft) struct JoinRound {
     target: Index,
     /// The leader's tick count at the request.
     pub(in crate::raft) tick: u64,
-    /// Whether the node would be a witness that cannot vote yet.
+    /// Whether the node asks to be a witness, and cannot vote yet because it has no barrier.
     pub(in crate::raft) lacks_barrier: bool,
 }
 
@@ -148,7 +148,7 @@ impl Group {
             return;
         }
         membership_goal.ticks_until_request = interval;
-        // A quarantined replica, which may have lost votes or entries, must leave before it can join.
+        // `is_lost` means that the replica may have lost votes or entries (it is quarantined). It must leave before it can join.
         if self.is_lost() {
             self.request_own_removal();
             return;
@@ -165,9 +165,10 @@ impl Group {
         }
     }
 
-    /// Continues a join after the replica has restored its state, or the group has recorded its [command format](super::formats).
+    /// Continues a join after the replica has restored its state, or the group has recorded the newest
+    /// [command format](super::formats) that this node can apply.
     ///
-    /// A learner announces its format before it asks for promotion. Otherwise:
+    /// A learner announces that format before it asks for promotion. Otherwise:
     ///
     /// 1. The join completes, and the node stops.
     /// 2. The group has a voter whose format is unknown.
@@ -193,7 +194,8 @@ impl Group {
 
     /// Whether this replica is joining as a new witness.
     ///
-    /// A node whose earlier incarnation is still a member is excluded: it must first have that incarnation removed.
+    /// The result is `false` while the group still lists an earlier incarnation of this node (`is_uncounted`), which must be
+    /// removed first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|requested| requested.role);
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_uncounted()
@@ -217,7 +219,8 @@ impl Group {
         others.remove(&self.node);
         let is_witness = request.member.role == MemberRole::Witness;
         let lacks_barrier = is_witness && self.awaits_barrier();
-        // An uncounted witness does not wait for its barrier, because a leader of an earlier release gives it none.
+        // A replica is "uncounted" while the group lists an earlier incarnation of its node. Such a witness sends its request
+        // without waiting for the barrier, because a leader of an earlier release does not give it one.
         if lacks_barrier || (self.awaits_barrier() && !self.is_uncounted()) {
             self.request_barrier(others.clone());
         }
@@ -273,6 +276,7 @@ impl Group {
             return;
         }
         if self.membership.joint.is_none() && self.membership.members.len() == 1 {
+            // Setting `left` makes the caller of the Raft core delete this replica.
             self.effects().left = Some(Box::new(self.membership().clone()));
             return;
         }
@@ -282,6 +286,7 @@ impl Group {
         if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
+        // Every peer that may lead is eligible, and the one with the longest log is chosen. The 0 only breaks ties.
         let best_transferee = self.best_transferee(0, |_| true).map(|(id, _)| id);
         let has_tried_transfer =
             self.lifecycle
@@ -307,7 +312,7 @@ impl Group {
         }
         let address = request.member.address.clone();
         if matches!(self.role, Role::Leader(_)) {
-            // The transport needs the node's address before the change is applied.
+            // The transport needs the node's address before the change is applied. `learned` passes the address to it.
             self.effects().learned.push((request.node, address));
             self.record_barrier_state(request.node, lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
@@ -342,6 +347,7 @@ impl Group {
         };
         let address = request.member.address.clone();
         change.addresses.insert(request.node, address);
+        // Incarnation 0 means that the sender has reported none.
         if request.incarnation != 0 && !matches!(change.changes[..], [Change::Remove(_)]) {
             change
                 .incarnations
@@ -356,9 +362,9 @@ impl Group {
         Ok(())
     }
 
-    /// Adds a wiped node as soon as its former incarnation is removed.
+    /// Adds a wiped node (one that has a new data directory) as soon as its former incarnation is removed.
     ///
-    /// A node that is wiped again between the two changes looks like a member that has left, and does not rejoin by itself.
+    /// If the node is wiped again between the two changes, it looks like a member that has left, and does not rejoin by itself.
     pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -395,9 +401,9 @@ impl Group {
         };
         let known = self.membership.incarnations.get(&node).copied();
         if request.incarnation != 0 && known.is_some_and(|known| known != request.incarnation) {
-            // The member is another incarnation of this node. If that incarnation still responds, the request is a delayed one.
-            // A first request only gets the membership in response. Its sender then checks the recorded address for a second
-            // process with the same node id.
+            // The group lists another incarnation of this node. If that incarnation still responds, the request is a delayed one.
+            // A first request removes nothing: its sender only receives the membership. The sender then checks that no second
+            // process with its node id runs at the recorded address, and repeats the request.
             let may_remove =
                 self.is_repeated_request(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
@@ -470,10 +476,10 @@ impl Group {
         Some((request.node, request.incarnation))
     }
 
-    /// Lets the node's next request count as a repetition, however soon it follows.
+    /// Lets the node's next request count as a repetition, however soon it follows. This speeds up the rejoin of a wiped node.
     ///
-    /// This applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new
-    /// one.
+    /// It applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new
+    /// incarnation.
     pub(crate) fn skip_repeat_interval(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
@@ -500,7 +506,7 @@ impl Group {
         previous.filter(|previous| previous.incarnation == round.incarnation)
     }
 
-    /// Updates the record of a node that has asked before. A witness is added only on such a repeated request.
+    /// Records whether a node still lacks its barrier. A node's first request is skipped, because it never adds a witness.
     fn record_barrier_state(&mut self, node: NodeId, lacks_barrier: bool) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)

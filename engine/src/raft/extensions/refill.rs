@@ -6,8 +6,8 @@
 //! | The state is lost otherwise, or an unapplied entry is unreadable. | The replica sends `StateMissing`, and gets a snapshot. |
 //! | A newer release wrote the next entry. | The replica halts until its node is upgraded. |
 //!
-//! The replica still knows its term, its vote and the terms of all its entries, unlike a [quarantined](super::quarantine) one. It
-//! therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
+//! The replica still knows its term, its vote and the terms of all its entries (for the loss of those, see [`super::quarantine`]).
+//! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
 //! campaign, because it could not apply the entries that it would commit.
 //!
 //! The replica does campaign as a last resort, after the other members have had time to win. It then replicates its log, and
@@ -42,7 +42,8 @@ const READ_ATTEMPTS: u32 = 20;
 impl Group {
     /// Handles the loss of the state machine's state.
     ///
-    /// `from` is a local snapshot to restart from, where index 0 means an empty state. Without a usable one, a peer must send one.
+    /// `from` is a local snapshot to restart from, where index 0 means an empty state. It is usable if the log has all later
+    /// entries. Without a usable snapshot, the replica waits for one from a peer.
     pub(in crate::raft) fn on_state_lost(&mut self, from: Option<Snapshot>) {
         self.log.await_state();
         let is_usable =
@@ -116,15 +117,16 @@ impl Group {
             })
     }
 
-    /// Whether this replica may campaign without a usable state, because no other member has won in time.
+    /// Whether this replica may campaign without a usable state: no other member has won in time, and all its unapplied entries
+    /// are readable.
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
     }
 
-    /// Returns the committed configuration changes that the core has not applied yet.
+    /// Returns the committed configuration changes that the Raft core has not applied yet.
     ///
-    /// The result is empty while the log has entries of unknown kind, because any of them could be a change.
+    /// After a restart, the log must be scanned for such changes. The result is empty until then (`has_unknown_kinds`).
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
         if self.log.has_unknown_kinds() {
             return Vec::new(); // A skipped change would never be applied.
@@ -146,13 +148,15 @@ impl Group {
             return;
         }
         if leader.survivors.is_some() {
-            // A quorum recovery must apply its changes. It ends unless this node can restore the state locally.
+            // This leader is shrinking the group to its surviving members (a quorum recovery), and must apply those changes itself.
+            // It steps down unless it is already restoring a snapshot.
             if self.log.is_state_missing() || self.log.is_halted() {
                 self.become_follower(self.hard_state.term, None);
             }
             return;
         }
-        // A halted follower ignores the transfer, and the leader cannot detect that. Followers with equal logs are tried in turn.
+        // A halted follower ignores the transfer, and the leader cannot detect that. `rotation` grows with time, so that followers
+        // with equal logs are tried in turn.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
         let best_transferee = self.best_transferee(rotation, |peer| {

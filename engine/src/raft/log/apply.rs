@@ -28,7 +28,7 @@ impl RaftLog {
         self.is_halted
     }
 
-    /// Records that the entry at `index` cannot be read. Returns whether that raises [`Self::unreadable`].
+    /// Records that the entry at `index` cannot be read. Returns whether it is now the last unreadable entry, and was not before.
     pub fn on_unreadable(&mut self, index: Index) -> bool {
         let has_changed = self.unreadable.max(self.compacted.0) < index && index <= self.last;
         if has_changed {
@@ -49,6 +49,7 @@ impl RaftLog {
 
     /// Whether the replica needs a snapshot that has not arrived yet: its state is lost, or an unapplied entry is unreadable.
     pub fn is_state_missing(&self) -> bool {
+        // `applying` is the last index that was handed to the apply stage.
         self.state_missing || self.applying < self.unreadable
     }
 
@@ -73,7 +74,7 @@ impl RaftLog {
         self.is_halted = false;
     }
 
-    /// Marks the state as missing, if the damaged snapshot at `index` is the one being restored.
+    /// Handles a snapshot at `index` that turned out to be damaged. If it is the one being restored, the state is missing again.
     pub fn on_snapshot_lost(&mut self, index: Index) {
         if self.snapshot == Some(index) {
             self.snapshot = None;
@@ -83,8 +84,7 @@ impl RaftLog {
 
     /// Records that the state machine has applied up to `index`.
     ///
-    /// A report about a state that is being replaced is ignored. It can be ahead of the replacement, which may be an older
-    /// snapshot.
+    /// A report about a state that is being replaced is ignored. Its index can be higher than that of the replacing snapshot.
     pub fn on_applied(&mut self, index: Index) {
         let is_superseded = match self.snapshot {
             Some(snapshot) => index != snapshot,
@@ -119,7 +119,8 @@ impl RaftLog {
         self.apply_limits(max_bytes).is_some()
     }
 
-    /// Returns the size of the entries at the apply stage. It is zero for a halted replica, which will not apply them.
+    /// Returns the size of the entries that were handed to the apply stage and are not applied yet. It is zero for a halted
+    /// replica, which will not apply them.
     pub fn at_apply_bytes(&self) -> usize {
         if self.is_halted {
             return 0;

@@ -1,7 +1,8 @@
-//! The policy that decides whether a read starts its own round trip while earlier ones are in flight.
+//! Decides whether a linearizable read starts its own round trip for a read index while earlier ones are in flight.
 //!
-//! A read cannot share a round trip that began before it. If it waits for the end of that one, all waiting reads share the next,
-//! and each takes up to two round trips. That saves messages on a fast link, and doubles the latency on a slow one.
+//! A read cannot use a round trip that began before the read did. It can start its own, or wait for the current one to end and
+//! share the next with all other waiting reads. Waiting saves messages, but a read then takes up to two round-trip times. Reads
+//! therefore wait on a fast link, and overlap their round trips on a slow one.
 //!
 //! No safety rule depends on this choice.
 
@@ -17,7 +18,7 @@ const MAX_OPEN_ROUND_TRIPS: usize = 32;
 /// A replica's estimate of whether its link is slow.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Overlap {
-    /// The slow round trips that remain until reads overlap.
+    /// The number of further slow round trips after which the link counts as slow. Zero, the initial value, means slow.
     slow_trips_left: u8,
 }
 
