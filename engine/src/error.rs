@@ -16,7 +16,7 @@ pub enum ProposeError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// Not accepted: this node is a witness, which has no state machine to produce the output. Propose at a listed member.
+    /// Not accepted: this node is a witness, which votes but has no state machine. Propose at a listed member.
     #[error("not accepted: this node is only a witness of the group and keeps no data; ask {0}")]
     Witness(DataMembers),
     /// Not accepted. A retry is safe.
@@ -36,7 +36,7 @@ pub enum ProposeError {
         "not accepted: group {0} has no usable state on this node at the moment, ask another node"
     )]
     Stateless(GroupId),
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
     /// The node is shutting down. The proposal may or may not take effect.
@@ -65,8 +65,10 @@ pub enum ChangeMembershipError {
     /// Not accepted. A retry is safe.
     #[error("not accepted: {0}")]
     NotAccepted(Refusal),
-    /// The change did not take effect and never will. Another change was in progress, the change expected a different
-    /// configuration, it does not apply to this membership, or the group would lack a working quorum afterwards.
+    /// The change did not take effect and never will. The possible reasons are:
+    /// - Another change was in progress.
+    /// - The change expected a different configuration, or is invalid for this membership.
+    /// - The group would lack a working quorum afterwards.
     #[error(
         "the change does not apply to the present membership, another one is under way, or too few of those \
          who would vote then are reachable and up to date"
@@ -75,7 +77,7 @@ pub enum ChangeMembershipError {
     /// The change may or may not take effect. Check the group's membership.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
     /// The node is shutting down. The change may or may not take effect.
@@ -102,7 +104,7 @@ pub enum ReadError {
     /// The local replica has lost its state and is waiting to get it back. Read at another node.
     #[error("group {0} has no usable state on this node at the moment, ask another node")]
     Stateless(GroupId),
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error("cannot read: {0}")]
     Fenced(LogError),
     /// The node is shutting down.
@@ -132,7 +134,7 @@ pub enum BootstrapError {
     /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -169,7 +171,7 @@ pub enum JoinError {
     /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -187,7 +189,7 @@ pub enum LeaveError {
     /// The other members are all learners or witnesses. Promote a learner to voter, or let the others leave first.
     #[error("this node is the group's last voter with data, and there are other members")]
     LastVoter,
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -195,7 +197,7 @@ pub enum LeaveError {
     Stopped,
 }
 
-/// Why a quorum recovery did not start.
+/// Why a quorum recovery did not start. A recovery shrinks a group that has lost its quorum to its surviving members.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -205,7 +207,7 @@ pub enum RecoverError {
     /// This replica cannot lead the recovery.
     #[error(transparent)]
     Refused(RecoveryRefusal),
-    /// The log has failed ("is fenced"). This node serves nothing until it is restarted.
+    /// The log has failed. This node serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.

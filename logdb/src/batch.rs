@@ -8,17 +8,22 @@ use crate::format::{self, Generation, HEADER_BYTES, Header, Item};
 use crate::index::Position;
 use crate::segment::SegmentId;
 
-/// A batch that waits for the writer. It holds items (changes of groups), and the blocks of entries that they describe.
+/// A batch that waits for the writer thread.
+///
+/// Each *item* describes one change of a group, such as an append or a new hard state. The appended entries are stored apart
+/// from the items, in *blocks*. The layout on disk is: header, blocks, items, padding.
 #[derive(Debug)]
 pub(crate) struct PendingBatch {
     pub(crate) sequence: u64,
     /// Space for the header, followed by the blocks.
     buffer: PageBuffer,
+    /// The encoded items.
     items: Vec<u8>,
     item_count: u32,
     /// The bytes of blocks that compaction has copied here from an old segment.
     moved_bytes: u64,
-    /// Pairs of a shard and its newest ticket (the number of an append) that becomes durable with this batch.
+    /// The acknowledgements to send once the batch is durable, as `(shard, ticket)`. A shard is an engine worker that appends to
+    /// the log, and a ticket is the number of one of its appends. Only the newest ticket of each shard is kept.
     pub(crate) acks: Vec<(u32, u64)>,
     /// The number of appends in the batch.
     pub(crate) appends: u32,
@@ -53,6 +58,7 @@ impl PendingBatch {
         }
     }
 
+    /// Consumes the batch, and returns its emptied vectors for reuse.
     pub(crate) fn into_lists(mut self) -> Lists {
         self.items.clear();
         self.acks.clear();
@@ -89,7 +95,7 @@ impl PendingBatch {
             self.entries += block.last.0 - block.first.0 + 1;
         }
         item.encode(group, &mut self.items);
-        // `seal` appends the items to the blocks while callers wait. Reserving here avoids a reallocation at that point.
+        // `seal` copies the items into the buffer while callers wait for the write. Reserving now avoids a reallocation then.
         self.buffer.reserve(self.items.len());
         self.item_count += 1;
         offset
@@ -112,10 +118,12 @@ impl PendingBatch {
 
     /// Returns the size on disk in bytes, including the padding.
     pub(crate) fn padded_bytes(&self) -> u64 {
+        // The size does not depend on the arguments of `header`, so they are placeholders.
         self.header(0, SegmentId(0), 0).padded_bytes()
     }
 
-    /// Returns the batch's header, for a segment file of length `file_bytes`.
+    /// Returns the batch's header. `synced_through` is the last durable batch, `oldest` is the oldest segment with live items,
+    /// and `file_bytes` is the length of the segment file.
     pub(crate) fn header(&self, synced_through: u64, oldest: SegmentId, file_bytes: u64) -> Header {
         let bytes = |n: usize| u32::try_from(n).expect("a batch of less than 4 GiB");
         Header {
@@ -134,7 +142,8 @@ impl PendingBatch {
         &self.items
     }
 
-    /// Completes the batch with its header, items and padding, and returns the bytes to write.
+    /// Completes the batch with its header, items and padding, and returns the bytes to write. `generation` identifies the current
+    /// use of the segment file, and seeds the checksums.
     pub(crate) fn seal(&mut self, header: &Header, generation: Generation) -> PageBuffer {
         let mut buffer = std::mem::take(&mut self.buffer);
         format::seal(&mut buffer, &self.items, header, generation);

@@ -1,10 +1,10 @@
 //! A cache of the most recently written batches, so that reads of recent entries do not touch the disk.
 //!
-//! A batch enters the cache before its write and stays at least until it is durable, so its blocks are readable at all times.
-//! Before that, its blocks are in a [`crate::batch::PendingBatch`].
+//! A batch enters the cache before it is written, and stays at least until it is durable. Until it enters, reads use its
+//! [`crate::batch::PendingBatch`]. An entry is therefore readable at all times.
 //!
-//! The cache counts the bytes in use, and no batch keeps a buffer of more than [`MAX_SLACK`] times its length. So the large
-//! buffers of a burst neither displace later batches nor stay in memory.
+//! The size limit counts the batches' lengths, not their buffers' capacities. A buffer's capacity is at most [`MAX_SLACK`] times
+//! its batch's length. The large buffers of a write burst are therefore freed, and not reused for small batches.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -31,7 +31,7 @@ pub(crate) struct BatchCache {
     bytes: u64,
     /// The length of the newest batch, as an estimate for the next one.
     newest_bytes: usize,
-    /// The buffer of an evicted batch.
+    /// The buffer of an evicted batch, kept for reuse.
     spare: PageBuffer,
 }
 
@@ -48,7 +48,7 @@ impl AsRef<[u8]> for Part {
 }
 
 impl BatchCache {
-    /// Returns a buffer for a new batch. Its capacity suffices for a batch like the newest, since growing would copy its content.
+    /// Returns a buffer for a new batch. It has room for a batch of the same size as the last one, because growing would copy it.
     pub(crate) fn take_buffer(&mut self) -> PageBuffer {
         if has_suitable_capacity(&self.spare, self.newest_bytes) {
             return std::mem::take(&mut self.spare);
@@ -63,6 +63,7 @@ impl BatchCache {
         }
         let next = self.first + self.batches.len() as u64;
         assert!(sequence == next, "batch {sequence} does not follow {next}");
+        // Copy the batch out of an oversized buffer.
         if !has_suitable_capacity(&batch, batch.len()) {
             let oversized = std::mem::take(&mut batch);
             batch.extend_from_slice(&oversized);
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_as_many_batches_after_a_burst_as_before_and_few_when_idle() {
+    fn a_burst_does_not_reduce_capacity_and_an_idle_cache_shrinks() {
         const MAX_BYTES: usize = 256 * PAGE;
         let (mut cache, mut sequence) = (BatchCache::default(), 0);
         for bytes in [PAGE, 100 * PAGE, PAGE] {
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn it_forgets_the_oldest_and_nothing_that_is_on_its_way() {
+    fn eviction_removes_the_oldest_batches_but_only_durable_ones() {
         let mut cache = BatchCache::default();
         for sequence in 5..=8 {
             cache.push(sequence, batch(u8::try_from(sequence).expect("small")));
@@ -163,6 +164,7 @@ mod tests {
         assert!(cache.take_buffer().is_empty());
         assert!(cache.get(at(4)).is_none() && cache.get(at(9)).is_none());
         cache.shrink(0, 6);
+        // The buffer of evicted batch 6 is reused. That of batch 5 is not, because `read` still refers to it.
         assert_eq!(cache.take_buffer()[..], [6; PAGE], "nobody reads batch 6");
         assert_eq!(read, [5; 10][..], "who reads keeps it");
         assert!(cache.get(at(6)).is_none());

@@ -1,6 +1,7 @@
-//! The lock and identity of the log's directory. One process uses it at a time, and its cluster and node ids never change.
+//! The lock and the identity file of the log's directory.
 //!
-//! The *incarnation* is the directory's random id. It seeds the log's checksums, and lets peers detect that a node was wiped.
+//! The lock admits one process at a time. The identity file binds the directory to one cluster id and one node id. It also holds
+//! the *incarnation*, which is the directory's random id. That id seeds the log's checksums, and lets peers detect a wiped node.
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
@@ -34,7 +35,7 @@ pub(crate) struct DirectoryLock {
 impl Drop for DirectoryLock {
     /// Unlocks explicitly. Closing the file is not enough, because a forked child shares the descriptor until it calls `exec`.
     fn drop(&mut self) {
-        self.file.unlock().ok(); // the lock then ends with the last copy
+        self.file.unlock().ok(); // after a failure, the lock ends when the last copy of the descriptor is closed
     }
 }
 
@@ -44,8 +45,10 @@ struct IdentityFile {
     cluster_id: u64,
     node: u32,
     incarnation: u64,
-    /// The checksum of the other fields, absent in files of early versions. Without it: 1. a bit of the incarnation
-    /// flips; 2. no batch passes its checksum; 3. a log that holds votes is mistaken for a new one.
+    /// The checksum of the other fields. Files of early versions lack it. Without it:
+    /// 1. A bit of the incarnation flips.
+    /// 2. Every batch fails its checksum, because the incarnation is the seed.
+    /// 3. A log that holds votes is mistaken for a new one.
     checksum: Option<u32>,
 }
 
@@ -58,11 +61,11 @@ impl IdentityFile {
             incarnation,
             checksum: None,
         };
-        file.checksum = Some(file.sum());
+        file.checksum = Some(file.compute_checksum());
         file
     }
 
-    fn sum(&self) -> u32 {
+    fn compute_checksum(&self) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.format.to_le_bytes());
         hasher.update(&self.cluster_id.to_le_bytes());
@@ -72,7 +75,7 @@ impl IdentityFile {
     }
 
     fn is_intact(&self) -> bool {
-        self.checksum.is_none_or(|checksum| checksum == self.sum())
+        self.checksum.is_none_or(|checksum| checksum == self.compute_checksum())
     }
 }
 
@@ -90,7 +93,7 @@ pub(crate) enum IncarnationOrigin {
 }
 
 /// Creates the directory if necessary, locks it, and checks or creates the identity file. Returns the lock and the incarnation.
-/// The caller must [`renew`] a stored incarnation if the log turns out to be empty.
+/// If the log turns out to be empty, the caller must replace a stored incarnation with [`renew`].
 pub(crate) fn open(
     dir: &Path,
     identity: Identity,
@@ -127,8 +130,10 @@ pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64)
     Ok((lock, identity, found.incarnation))
 }
 
-/// Creates a directory with mode 0700, durably, or gives that mode to an existing one: a copy or a restore often loses it.
-/// A directory that belongs to another user, or is shared like `/tmp`, keeps its mode, and a warning says so.
+/// Durably creates a directory with mode 0700. An existing directory loses its group and world permissions, because a copy or a
+/// restore often adds them.
+///
+/// A directory that belongs to another user, or is shared like `/tmp`, keeps its mode. A warning is logged instead.
 ///
 /// # Errors
 /// [`Error::CannotCreate`].
@@ -149,6 +154,7 @@ pub fn create_private_dir(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// Durably creates a directory and its missing parents, with mode 0700.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -217,6 +223,7 @@ fn node_of(found: &IdentityFile, dir: &Path) -> Result<NodeId, Error> {
     NodeId::new(found.node).ok_or(Error::IdentityDamaged { path })
 }
 
+/// Checks that the directory belongs to the expected cluster and node. Returns its incarnation.
 fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Result<u64, Error> {
     let node = node_of(found, dir)?;
     if found.cluster_id != expected.cluster_id {
@@ -236,6 +243,7 @@ fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Resul
     Ok(found.incarnation)
 }
 
+/// Creates the identity file, and returns the new incarnation. Fails if segments exist, because their identity file was lost.
 fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
     let names = std::fs::read_dir(dir).map_err(Error::io("listing the log directory"))?;
     for name in names {
@@ -249,17 +257,21 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
     renew(dir, identity)
 }
 
-/// Generates and stores a new incarnation. A log without batches needs one: it has either acknowledged nothing under its old
-/// incarnation, or lost all of it. Otherwise: 1. an operator deletes the segments and leaves IDENTITY; 2. the node starts with an
-/// empty log under the incarnation that its peers know; 3. it votes a second time in a term, and they count that vote.
+/// Generates and stores a new incarnation.
+///
+/// An empty log needs a new one, because it may have lost data that it acknowledged under the old one. Otherwise:
+/// 1. An operator deletes the segments, and leaves `IDENTITY`.
+/// 2. The node starts with an empty log, under the incarnation that its peers know.
+/// 3. It votes a second time in a term, and the peers count that vote.
 pub(crate) fn renew(dir: &Path, identity: Identity) -> Result<u64, Error> {
     let file = IdentityFile::new(identity, rand::random_range(1..=u64::MAX));
     let text = serde_json::to_vec_pretty(&file).expect("numbers have a text form");
-    replace(dir, &text).map_err(Error::io("writing IDENTITY"))?;
+    write_identity(dir, &text).map_err(Error::io("writing IDENTITY"))?;
     Ok(file.incarnation)
 }
 
-fn replace(dir: &Path, text: &[u8]) -> io::Result<()> {
+/// Replaces the identity file atomically and durably.
+fn write_identity(dir: &Path, text: &[u8]) -> io::Result<()> {
     let tmp = dir.join(IDENTITY_TMP);
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);

@@ -1,4 +1,7 @@
 //! Read-only inspection and verification of a stopped node's log. Both fail while a node holds the directory's lock.
+//!
+//! The log consists of *segment* files, which hold numbered *batches*. A batch holds *items*, each of which is one change of a
+//! group, such as an append or a new hard state. An item is *live* until a later one supersedes it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,7 +34,7 @@ pub struct Report {
     pub last_sequence: u64,
     /// The segments in use, oldest first.
     pub segments: Vec<SegmentReport>,
-    /// The number of segment and spare files that are not in use.
+    /// The number of files without data: unused segments, and spare files that are kept for future segments.
     pub empty_files: usize,
     /// The groups, in order of their ids.
     pub groups: Vec<GroupReport>,
@@ -46,13 +49,13 @@ pub struct SegmentReport {
     pub file_bytes: u64,
     /// The bytes from the start of the file to the end of its last batch.
     pub used_bytes: u64,
-    /// The bytes of live items, which are those that no later item has superseded.
+    /// The bytes of the segment's live items.
     pub live_bytes: u64,
     /// The number of batches.
     pub batches: usize,
     /// The number of groups with live items in the segment.
     pub groups: usize,
-    /// The group with the most live bytes in the segment. Only the oldest segment is ever freed, and only as a whole.
+    /// The group with the most live bytes in the segment. Live items keep the whole segment, and all later ones, from being freed.
     pub pinned_by: Option<Pin>,
 }
 
@@ -70,7 +73,7 @@ pub struct Pin {
 pub struct GroupReport {
     /// The group's id.
     pub group: u32,
-    /// The length of its description, which is the engine's metadata.
+    /// The size of the metadata that the engine stores for the group, such as its membership.
     pub meta_bytes: usize,
     /// The newest term it has seen.
     pub term: u64,
@@ -107,7 +110,7 @@ pub struct VerifyReport {
     pub unused_bytes: u64,
     /// Corruption in data that was durable. Either the log does not open, or the affected entries cannot be read.
     pub problems: Vec<Problem>,
-    /// Corruption that an earlier repair has dealt with ("given up"). No live data depends on these bytes.
+    /// Corruption in regions that an earlier repair of the log has abandoned. No live data depends on these bytes.
     pub given_up: Vec<Problem>,
     /// A batch that was being written when the node crashed. This is normal, and the next start discards it.
     pub torn_tail: Option<Problem>,
@@ -143,13 +146,13 @@ pub fn inspect(dir: &Path) -> Result<Report, Error> {
     let mut groups = Vec::new();
     let stored = scan.index.stored_groups();
     for (stored, (_, group)) in stored.iter().zip(scan.index.groups_from(GroupId(0))) {
-        let needs = needs(group, &last_sequences);
-        for (at, bytes) in &needs {
-            pin(&mut segments[*at], stored.group, *bytes);
+        let by_segment = live_bytes_by_segment(group, &last_sequences);
+        for (at, bytes) in &by_segment {
+            count_live_group(&mut segments[*at], stored.group, *bytes);
         }
         groups.push(GroupReport {
-            live_bytes: needs.values().sum(),
-            oldest_segment: needs.keys().next().map(|at| segments[*at].id),
+            live_bytes: by_segment.values().sum(),
+            oldest_segment: by_segment.keys().next().map(|at| segments[*at].id),
             ..group_report(stored)
         });
     }
@@ -177,16 +180,17 @@ fn segment_report(segment: &Segment) -> SegmentReport {
 }
 
 /// Returns a group's live bytes in each segment, keyed by the segment's position in `last_sequences`.
-fn needs(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
-    let mut needs = BTreeMap::new();
+fn live_bytes_by_segment(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
+    let mut by_segment = BTreeMap::new();
     for (sequence, bytes) in group.live_items() {
         let at = last_sequences.partition_point(|last| *last < sequence);
-        *needs.entry(at).or_default() += bytes;
+        *by_segment.entry(at).or_default() += bytes;
     }
-    needs
+    by_segment
 }
 
-fn pin(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
+/// Counts a group with `bytes` of live items in the segment, and updates the segment's largest group.
+fn count_live_group(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
     segment.groups += 1;
     if segment
         .pinned_by
@@ -222,18 +226,19 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     let (_lock, _, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
     let scanner = scanner(&disk, incarnation);
-    let mut check = Check::default();
+    let mut check = Verifier::default();
     for id in scanner.segment_ids()? {
         match scanner.load(id) {
             Ok(reader) => {
                 check.segment(&reader);
-                reader.check_read()?;
+                reader.check_read()?; // an I/O error must not be reported as corruption
             }
             Err(error @ Error::WrongLength { bytes, .. }) => check.wrong_length(id, bytes, &error),
             Err(error) => return Err(error),
         }
     }
     let mut report = check.finish();
+    // A repair of the log records the corrupt regions that it abandons. Problems in those regions are listed separately.
     let repairs = Repairs::load(&disk, incarnation)?;
     let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
     report.given_up = report.problems.extract_if(.., is_repaired).collect();
@@ -242,6 +247,7 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
         match scanner.scan() {
             Ok(_) => {}
             Err(error @ Error::Io { .. }) => return Err(error),
+            // This error concerns the whole log, so its segment and offset are zero.
             Err(error) => report.problems.push(Problem {
                 segment: SegmentId(0),
                 offset: 0,
@@ -253,6 +259,7 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     Ok(report)
 }
 
+/// Returns a read-only scanner that reads the segments themselves, and ignores their index files.
 pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
     Scanner {
         disk,
@@ -262,18 +269,20 @@ pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
     }
 }
 
+/// The state of [`verify`] while it reads the segments in order.
 #[derive(Default)]
-struct Check {
+struct Verifier {
     report: VerifyReport,
-    /// The highest `synced_through` of any header. All batches up to it were durable.
-    proven_through: u64,
+    /// The newest batch that any header reports as synced. All batches up to it were durable, so damage there is corruption.
+    durable_through: u64,
     /// The sequence number of the last valid batch.
     last_sequence: Option<u64>,
-    /// The invalid batches that have a valid header, with their sequence numbers. Each is either corrupt or the torn tail.
+    /// The invalid batches that have a valid header, with their sequence numbers. Each is either corrupt, or was being written
+    /// during a crash (the torn tail). [`Self::finish`] decides which.
     suspects: Vec<(u64, Problem)>,
 }
 
-impl Check {
+impl Verifier {
     fn segment(&mut self, reader: &SegmentReader) {
         self.report.segments += 1;
         let mut offset = 0;
@@ -299,7 +308,7 @@ impl Check {
             self.report.unused_bytes += PAGE_BYTES.min(reader.len() - offset);
             return PAGE_BYTES;
         };
-        self.proven_through = self.proven_through.max(header.synced_through);
+        self.durable_through = self.durable_through.max(header.synced_through);
         let problem = |what: &str, groups: Vec<u32>| Problem {
             segment: reader.generation.segment,
             offset,
@@ -342,7 +351,7 @@ impl Check {
 
     fn finish(mut self) -> VerifyReport {
         for (sequence, problem) in self.suspects {
-            if sequence <= self.proven_through {
+            if sequence <= self.durable_through {
                 self.report.problems.push(problem);
             } else {
                 self.report.torn_tail = Some(problem);

@@ -3,10 +3,12 @@
 //! A read through a map returns bytes from the page cache, without a system call or a copy. The log never writes through a map,
 //! because a full disk would kill the process (SIGBUS), and write errors would go unreported.
 //!
-//! Touching a page that the device cannot read raises SIGBUS too. Before the first access to a chunk, the kernel is therefore
-//! asked to load it with `MADV_POPULATE_READ`, which reports such a page as an error. Kernels before Linux 5.14 lack that call,
-//! and the log uses no maps there. SIGBUS remains possible if a page is evicted and cannot be read again, or if another process
-//! truncates the file. [`fault`] then names the segment and aborts.
+//! Touching a page that the device cannot read raises SIGBUS too. A map is therefore divided into chunks, and each chunk is
+//! loaded with `MADV_POPULATE_READ` before its first access. That call reports an unreadable page as an error. Kernels before
+//! Linux 5.14 lack it, and the log uses no maps there.
+//!
+//! SIGBUS remains possible if a page is evicted and cannot be read again, or if another process truncates the file. The signal
+//! handler in [`fault`] then prints the segment's name, and aborts the process.
 
 #![allow(unsafe_code)]
 
@@ -29,13 +31,13 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Map(Arc<Inner>);
 
 struct Inner {
-    /// Dropped before the memory, whose addresses another map may get.
+    /// Lets the SIGBUS handler find the file for an address. It is dropped before `memory`, whose addresses may then be reused.
     _registration: fault::Registration,
     memory: Mmap,
     /// The directory's lock, which keeps other processes from writing to the file.
     guard: Option<Arc<dyn Send + Sync>>,
     /// One bit for each chunk, set once the kernel has loaded it.
-    read: Vec<AtomicU64>,
+    loaded_chunks: Vec<AtomicU64>,
 }
 
 /// A byte range of a map, with a reference that keeps the map alive.
@@ -54,7 +56,7 @@ impl Map {
     /// Maps a file, which must not be written while the map exists. Returns `None` if the kernel cannot make mapped reads safe.
     ///
     /// # Errors
-    /// As the operating system reports them.
+    /// The operating system cannot map the file.
     pub(crate) fn new(file: &File) -> io::Result<Option<Self>> {
         if !can_populate() {
             return Ok(None);
@@ -66,16 +68,17 @@ impl Map {
         let memory = unsafe { Mmap::map(file)? };
         let chunks = memory.len().div_ceil(CHUNK_BYTES);
         let words = chunks.div_ceil(64);
-        let read = (0..words).map(|_| AtomicU64::new(0)).collect();
+        let loaded_chunks = (0..words).map(|_| AtomicU64::new(0)).collect();
         Ok(Some(Self(Arc::new(Inner {
             _registration: fault::Registration::new(&memory, file),
             memory,
             guard: None,
-            read,
+            loaded_chunks,
         }))))
     }
 
-    /// Attaches a guard that lives as long as the map or any bytes from it. The map must not be shared yet.
+    /// Attaches the directory's lock, which then stays held as long as the map or any bytes from it exist. The map must not be
+    /// shared yet.
     #[must_use]
     pub(crate) fn guarded(mut self, guard: Option<Arc<dyn Send + Sync>>) -> Self {
         let inner = Arc::get_mut(&mut self.0).expect("nobody has it yet");
@@ -83,7 +86,7 @@ impl Map {
         self
     }
 
-    /// Returns whether a clone of the map, or any bytes from it, still exist.
+    /// Returns whether a clone of the map, or any bytes from it, still exist. The file must not be reused while that is so.
     pub fn is_held(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
@@ -100,7 +103,7 @@ impl Map {
             (Some(start), Some(end)) if end <= self.0.memory.len() => start..end,
             _ => return Err(io::ErrorKind::UnexpectedEof.into()),
         };
-        match self.read(&range) {
+        match self.load_chunks(&range) {
             Ok(()) => {
                 let map = self.clone();
                 Ok(Some(Bytes::from_owner(Part { map, range })))
@@ -113,10 +116,10 @@ impl Map {
     }
 
     /// Makes the kernel load those chunks of `range` that it has not loaded before.
-    fn read(&self, range: &Range<usize>) -> io::Result<()> {
-        let Inner { memory, read, .. } = &*self.0;
+    fn load_chunks(&self, range: &Range<usize>) -> io::Result<()> {
+        let (memory, loaded_chunks) = (&self.0.memory, &self.0.loaded_chunks);
         for chunk in range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES) {
-            let (word, bit) = (&read[chunk / 64], 1 << (chunk % 64));
+            let (word, bit) = (&loaded_chunks[chunk / 64], 1 << (chunk % 64));
             if word.load(Ordering::Relaxed) & bit != 0 {
                 continue;
             }
@@ -139,8 +142,8 @@ impl Map {
 
 /// Returns whether the kernel supports `MADV_POPULATE_READ`.
 fn can_populate() -> bool {
-    static CAN: OnceLock<bool> = OnceLock::new();
-    *CAN.get_or_init(|| {
+    static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
+    *IS_SUPPORTED.get_or_init(|| {
         let page = MmapMut::map_anon(1);
         page.is_ok_and(|page| page.advise(Advice::PopulateRead).is_ok())
     })
@@ -154,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_of_a_map_are_those_of_the_file_and_outlive_its_name() {
+    fn mapped_bytes_match_the_file_and_stay_valid_after_it_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let content: Vec<u8> = (0..200_001_u32).map(|n| n.to_le_bytes()[1]).collect();

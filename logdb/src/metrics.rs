@@ -9,19 +9,19 @@ use prometheus_client::registry::Registry;
 /// Counters and histograms of one log. Cloning shares them.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    /// Syncs of batches. The log's purpose is to share each of them among many appends.
+    /// The number of syncs. The log writes the appends of many groups in one batch, and syncs each batch once.
     pub syncs: Counter,
-    /// Duration of each sync, seconds.
+    /// The duration of each sync, in seconds.
     pub sync_seconds: Histogram,
     /// Bytes written to segments, padding included.
     pub written_bytes: Counter,
     /// Batches written.
     pub batches: Counter,
-    /// Appends that became durable by one sync.
+    /// The number of appends that each sync has made durable.
     pub appends_per_sync: Histogram,
     /// Bytes of each batch, padding included.
     pub batch_bytes: Histogram,
-    /// Corrupt batches that the background check after a crash has found.
+    /// The number of corrupt batches found by the background check that runs after a crash.
     pub damaged_batches: Counter,
 }
 

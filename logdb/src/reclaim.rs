@@ -1,8 +1,10 @@
-//! Tracks compacted entries until their disk space is reclaimed, so that the log's observer can be notified.
+//! Tracks compacted entries until their disk space is reclaimed, so that the log can report that to its observer (the engine).
 //!
-//! Only the oldest segment is ever freed. The space of a group's entries is therefore reclaimed when the segment with the newest
-//! of their batches is freed. The notification also waits until the compaction is durable, because entries that were truncated
-//! long ago may have lost their space before that.
+//! The log is a sequence of numbered batches in segment files, and only the oldest segment is ever freed. A compaction is reported
+//! when both of these conditions hold:
+//!
+//! - The newest batch that holds any of its entries has been freed.
+//! - The batch that records the compaction is durable. This can happen later, if the entries were truncated long ago.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,32 +13,32 @@ use multiraft_engine::types::{GroupId, Index};
 /// The maximum number of a group's compactions that are tracked separately. Later ones are merged into the newest.
 const MAX_WAITING: usize = 8;
 
-/// Entries that were compacted and still take space.
+/// A compaction that has not been reported yet.
 #[derive(Debug)]
-struct Waiting {
-    /// The newest batch that holds any of the entries.
+struct PendingCompaction {
+    /// The sequence number of the newest batch that holds any of the compacted entries.
     batch: u64,
-    /// The batch that compacts them.
+    /// The sequence number of the batch that records the compaction.
     superseded_by: u64,
-    /// The index of the last entry.
+    /// The index of the last compacted entry.
     last: Index,
 }
 
 /// The compactions of each group whose space is not reclaimed yet, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaiming {
-    groups: BTreeMap<GroupId, VecDeque<Waiting>>,
-    /// Whether some entries' space is already free, but their compaction is not durable yet.
+    groups: BTreeMap<GroupId, VecDeque<PendingCompaction>>,
+    /// Whether a compaction's space is free, and its report waits only for durability. The caller must then check again later.
     pub(crate) is_early: bool,
 }
 
 impl Reclaiming {
-    /// Records that batch `superseded_by` compacts a group's entries up to `last`, none of which is in a batch after
-    /// `batch`. None of these values decreases from call to call.
+    /// Records a compaction of a group's entries up to `last`. `batch` is the newest batch that holds any of them, and
+    /// `superseded_by` is the batch that records the compaction. None of these values decreases from call to call.
     pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, superseded_by: u64) {
         let waiting = self.groups.entry(group).or_default();
         let is_full = waiting.len() == MAX_WAITING;
-        let new = Waiting {
+        let new = PendingCompaction {
             batch,
             superseded_by,
             last,
@@ -52,16 +54,16 @@ impl Reclaiming {
         self.groups.remove(&group);
     }
 
-    /// Removes the compactions that are durable and whose entries were all in batches before `first`, the oldest remaining batch.
-    /// Returns the last reclaimed entry of each group.
+    /// Removes the compactions that can be reported, and returns the last reclaimed entry of each group. `first` is the oldest
+    /// batch that has not been freed, and `durable` is the newest durable batch.
     pub(crate) fn take_before(&mut self, first: u64, durable: u64) -> Vec<(GroupId, Index)> {
         let mut reclaimed = Vec::new();
         let mut is_early = false;
         self.groups.retain(|&group, waiting| {
-            let is_due = |w: &&Waiting| w.batch < first && w.superseded_by <= durable;
-            let gone = waiting.iter().take_while(is_due).count();
-            is_early |= waiting.get(gone).is_some_and(|w| w.batch < first);
-            if let Some(newest) = waiting.drain(..gone).next_back() {
+            let is_due = |w: &&PendingCompaction| w.batch < first && w.superseded_by <= durable;
+            let due_count = waiting.iter().take_while(is_due).count();
+            is_early |= waiting.get(due_count).is_some_and(|w| w.batch < first);
+            if let Some(newest) = waiting.drain(..due_count).next_back() {
                 reclaimed.push((group, newest.last));
             }
             !waiting.is_empty()
@@ -78,7 +80,7 @@ mod tests {
     const GROUP: GroupId = GroupId(7);
 
     #[test]
-    fn each_is_told_once_when_its_batch_is_gone_and_never_too_early() {
+    fn a_compaction_is_reported_once_after_its_batch_is_freed() {
         let mut reclaiming = Reclaiming::default();
         for step in 1..=20 {
             reclaiming.add(GROUP, Index(10 * step), step, 20 + step);
@@ -93,13 +95,14 @@ mod tests {
         assert_eq!(take_before(2), both);
         assert_eq!(take_before(2), []);
         assert_eq!(take_before(5), [(GROUP, Index(41))]);
+        // Batch 7 has the last separate compaction. Those of batches 8 to 20 were merged (`MAX_WAITING`).
         assert_eq!(take_before(20), [(GROUP, Index(71))]);
         assert_eq!(take_before(21), [(GROUP, Index(201))]);
         assert!(reclaiming.groups.is_empty());
     }
 
     #[test]
-    fn a_compaction_that_is_not_durable_is_told_later_though_its_space_is_free() {
+    fn a_compaction_is_not_reported_until_it_is_durable() {
         let mut reclaiming = Reclaiming::default();
         reclaiming.add(GROUP, Index(26), 10, 19);
         reclaiming.add(GROUP, Index(27), 11, 24);

@@ -1,11 +1,12 @@
 //! Writes zeroes ahead of the log's end, which makes small batches faster in a newly allocated segment.
 //!
-//! A new segment is only allocated. The first durable write to such space also commits the file system's journal, which about
-//! doubles the time of a small batch. One write of zeroes pays for that commit in place of many batches. A large
-//! batch loses less to the commit than its zeroes would cost, and gets none.
+//! A new segment's space is allocated, but has never been written. The first durable write to such space also commits the file
+//! system's journal, which about doubles the latency of a small batch. One larger write of zeroes causes a single commit, and
+//! the many small batches that overwrite the zeroes cause none. For large batches, the zeroes would cost more than they save.
 //!
-//! The writer puts the zeroes after the last batch, durably and between two batches. No zero can therefore overwrite a batch,
-//! whatever the file system reports as written. Recovery treats an interrupted write of zeroes as a torn tail.
+//! The writer thread writes the zeroes itself, between two batches, and only beyond the end of the last batch. They therefore never
+//! overwrite a batch, even if the file system misreports which space is written. Recovery treats an interrupted write of zeroes
+//! like an interrupted last batch (a torn tail).
 
 use std::io;
 
@@ -15,15 +16,15 @@ use crate::format::PAGE_BYTES;
 
 /// Zeroes are written only while the mean batch is smaller than this. `docs/benchmarks/log.md` has the measurement.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
-/// The size of one write of zeroes. The next batch waits for it, so a larger size raises the p99 latency of single puts.
+/// The size of one write of zeroes. The next batch waits for that write, so a larger size raises the p99 latency of small writes.
 const STEP_BYTES: usize = 128 << 10;
-/// The mean covers about this many batches.
+/// The approximate number of batches that the moving average of their sizes covers.
 const MEAN_BATCHES: u64 = 16;
 
 /// Tracks how much of the active segment's file has been written, and the mean size of recent batches.
 #[derive(Debug, Default)]
 pub(crate) struct Zeroing {
-    /// The file has been written up to here, in this use or an earlier one.
+    /// The offset up to which the file has been written. For a reused file, that includes its earlier contents.
     written: u64,
     mean_bytes: u64,
 }
@@ -34,7 +35,9 @@ impl Zeroing {
         self.written = written.next_multiple_of(PAGE_BYTES);
     }
 
-    /// Writes zeroes after a durable batch, if the next batches will gain from them.
+    /// Writes zeroes after a durable batch, if recent batches are small and little written space remains ahead of them.
+    ///
+    /// `offset` and `bytes` give the batch's position in the file, and `file_bytes` is the file's length.
     pub(crate) fn after_batch(
         &mut self,
         file: &dyn DiskFile,

@@ -8,6 +8,8 @@
 //! dialler    connects ─▶ mutual TLS 1.3 ─▶ checks that the certificate names the dialled node ─▶ hello
 //! acceptor   accepts  ─▶ mutual TLS 1.3 ─▶ hello ─▶ checks that the certificate names the node in the hello
 //! ```
+//! The *hello* is the first message of a connection, in which the sender states its node id.
+//!
 //! TLS session resumption is disabled, because it would admit peers that the current CAs do not trust.
 
 use std::sync::Arc;
@@ -47,7 +49,7 @@ pub enum Credentials {
     None,
     /// See [`Authentication::Secret`].
     Secret(Secret),
-    /// See [`Authentication::Certificates`].
+    /// See [`Authentication::Certificates`]. [`Renewed`] rebuilds the TLS configurations whenever the files change.
     Certificates(Arc<Renewed<Ends>>),
 }
 
@@ -59,6 +61,7 @@ pub struct Ends {
     /// The configuration for outgoing connections.
     pub connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
+    /// The identity that a peer's certificate must contain.
     pub(crate) check: Arc<PeerCheck>,
     /// Separate certificates for outgoing connections. If this is set, its connector replaces `connector`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
@@ -98,14 +101,15 @@ impl Credentials {
             Authentication::None => Self::None,
             Authentication::Secret(secret) => Self::Secret(secret.clone()),
             Authentication::Certificates(files) => {
-                let (uri, check) = (uris(cluster_id, node), Arc::new(check));
-                let separate = match &*check {
+                let (own_uris, check) = (uris(cluster_id, node), Arc::new(check));
+                // A node that checks peers by host may have separate certificate files for its outgoing connections.
+                let dialling_files = match &*check {
                     PeerCheck::Host(host) => host.dialling.clone(),
                     PeerCheck::Node | PeerCheck::Nothing => None,
                 };
                 let build =
-                    move |files: &CertificateFiles, found| build_ends(files, found, &uri, &check);
-                let dialling = separate
+                    move |files: &CertificateFiles, found| build_ends(files, found, &own_uris, &check);
+                let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
                 let build = move |files: &CertificateFiles, found| {
@@ -135,8 +139,8 @@ pub fn node_uri(cluster_id: u64, node: NodeId) -> String {
 
 /// The distance between the node ids of one seat.
 ///
-/// A *seat* is a machine's fixed number, under which each new disk gets a new node id. Seat 3 has the ids 3, 10003, 20003
-/// and so on.
+/// A *seat* is a fixed number for one machine. The machine gets a new node id each time its disk is replaced, and keeps its seat.
+/// Seat 3 has the ids 3, 10003, 20003 and so on, so one certificate can cover all of them.
 pub const SEAT_STRIDE: u32 = 10_000;
 
 /// Returns the URI that makes a certificate valid for all node ids of a seat, such as `multiraft://1/seat/3`.
@@ -183,10 +187,12 @@ fn check_uri(
     })
 }
 
+/// Builds the server and client configurations from the loaded files. Checks first that peers would accept this node's
+/// certificate. `own_uris` holds the URIs of this node and of its seat.
 fn build_ends(
     files: &CertificateFiles,
     found: Certificates,
-    uri: &[String; 2],
+    own_uris: &[String; 2],
     check: &Arc<PeerCheck>,
 ) -> Result<Ends, CertificateError> {
     let Certificates {
@@ -209,7 +215,7 @@ fn build_ends(
         }
     };
     if **check == PeerCheck::Node {
-        check_uri(&chain[0], uri).map_err(|error| files.certificate.unusable(error))?;
+        check_uri(&chain[0], own_uris).map_err(|error| files.certificate.unusable(error))?;
     }
     let provider = provider();
     let unusable = |error| files.key.unusable(error);
@@ -220,9 +226,10 @@ fn build_ends(
         .map_err(unusable)?;
     match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => {}
-        // A reload that only reduces trust is accepted even if it invalidates this node's certificate. Otherwise: 1. the keys of
-        // this node and of another are stolen, and both are revoked; 2. this node rejects the revocation list; 3. the attacker
-        // keeps sending it messages as the other node.
+        // A reload that only reduces trust is accepted even if it invalidates this node's certificate. Otherwise:
+        // 1. An attacker steals the keys of this node and of node B, and both certificates are revoked.
+        // 2. This node rejects the new revocation list, because the list includes its own certificate.
+        // 3. This node keeps accepting the attacker as node B.
         Err(error @ TlsError::InvalidCertificate(_)) if only_restricts => tracing::error!(
             certificate = %files.certificate.path.display(),
             %error,

@@ -1,4 +1,4 @@
-//! ECDSA with the curve P-521, which etcd accepts and the `ring` provider lacks.
+//! Adds ECDSA with the curve P-521 to rustls. etcd accepts such certificates, but the `ring` crypto provider does not.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,9 +17,9 @@ use tokio_rustls::rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureScheme};
 
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
-/// The P-521 verification algorithms. The first belongs to [`SCHEME`], but a CA may sign with any of them.
+/// The P-521 verification algorithms. [`SCHEME`] uses the first one, but a CA may sign a certificate with any of them.
 static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
-    [&WithHash::Sha512, &WithHash::Sha384, &WithHash::Sha256];
+    [&P521Verifier::Sha512, &P521Verifier::Sha384, &P521Verifier::Sha256];
 
 /// The `ring` provider with P-521 added.
 #[expect(
@@ -29,7 +29,8 @@ static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
 pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     let ring = tokio_rustls::rustls::crypto::ring::default_provider();
     let WebPkiSupportedAlgorithms { all, mapping } = ring.signature_verification_algorithms;
-    // In TLS 1.2 a scheme names only the hash. TLS 1.3 uses a scheme's first algorithm, which must stay first.
+    // `mapping` lists the algorithms that may verify each signature scheme. A TLS 1.2 scheme fixes the hash but not the curve, so
+    // P-521 is added to the SHA-256 and SHA-384 schemes. It is added last, because TLS 1.3 uses only a scheme's first algorithm.
     let mapping = mapping.iter().map(|&(scheme, original)| {
         let added = match scheme {
             SignatureScheme::ECDSA_NISTP384_SHA384 => &ALGORITHMS[1..2],
@@ -44,19 +45,20 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
             all: [all, &ALGORITHMS[..]].concat().leak(),
             mapping: mapping.leak(),
         },
-        key_provider: Box::leak(Box::new(Keys(ring.key_provider))),
+        key_provider: Box::leak(Box::new(P521KeyProvider(ring.key_provider))),
         ..ring
     })
 });
 
+/// Verifies P-521 signatures with one hash function.
 #[derive(Debug)]
-enum WithHash {
+enum P521Verifier {
     Sha256,
     Sha384,
     Sha512,
 }
 
-impl SignatureVerificationAlgorithm for WithHash {
+impl SignatureVerificationAlgorithm for P521Verifier {
     fn verify_signature(
         &self,
         key: &[u8],
@@ -88,9 +90,9 @@ impl SignatureVerificationAlgorithm for WithHash {
 
 /// A key provider that tries the wrapped provider first, and then loads P-521 keys itself.
 #[derive(Debug)]
-struct Keys(&'static dyn KeyProvider);
+struct P521KeyProvider(&'static dyn KeyProvider);
 
-impl KeyProvider for Keys {
+impl KeyProvider for P521KeyProvider {
     fn load_private_key(
         &self,
         der: PrivateKeyDer<'static>,
@@ -101,15 +103,16 @@ impl KeyProvider for Keys {
                 PrivateKeyDer::Sec1(_) => SecretKey::from_sec1_der(der.secret_der()).ok(),
                 _ => None,
             };
-            Ok(Arc::new(Key(key.ok_or(error)?.into())) as Arc<dyn SigningKey>)
+            Ok(Arc::new(P521Key(key.ok_or(error)?.into())) as Arc<dyn SigningKey>)
         })
     }
 }
 
+/// A P-521 private key.
 #[derive(Debug, Clone)]
-struct Key(ecdsa::SigningKey);
+struct P521Key(ecdsa::SigningKey);
 
-impl SigningKey for Key {
+impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered
             .contains(&SCHEME)
@@ -126,7 +129,7 @@ impl SigningKey for Key {
     }
 }
 
-impl Signer for Key {
+impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, TlsError> {
         let signed = self.0.try_sign(message);
         let signature: Signature = signed.map_err(|error| TlsError::General(error.to_string()))?;

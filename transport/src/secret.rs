@@ -7,9 +7,11 @@
 //!   32 random bytes | proof of 32 bytes  ─▶   verifies the proof before it sends or accepts anything else
 //!   verifies the proof                   ◀─   proof of 32 bytes
 //! ```
-//! A proof is an HMAC-SHA-256, keyed with the secret, of the prover's role, both hellos and both ends' random bytes. It therefore
-//! cannot be replayed on another connection, in the other direction or for another node. The dialler sends its proof first, so an
-//! attacker that dials obtains nothing for an offline guessing attack.
+//! The *hello* is the first message of each end, and states its node id.
+//!
+//! A proof is an HMAC-SHA-256 that is keyed with the secret. It covers the prover's role, both hellos and both ends' random bytes.
+//! It therefore cannot be replayed on another connection, in the other direction or for another node. The dialler sends its proof
+//! first, so an attacker that dials obtains nothing for an offline guessing attack.
 //!
 //! Later traffic is neither encrypted nor authenticated. Only certificates protect against an attacker on the network path.
 
@@ -134,8 +136,9 @@ fn check(expected: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error
 mod tests {
     use super::*;
 
+    /// Nodes of different releases must compute the same proofs.
     #[test]
-    fn the_proofs_stay_as_they_are() {
+    fn proofs_match_fixed_test_vectors() {
         let secret = Secret::new(&[7; 32]).expect("long enough");
         let transcript = Transcript {
             hellos: [[1; HELLO_BYTES], [2; HELLO_BYTES]],

@@ -1,4 +1,14 @@
 //! [`TcpTransport`], the crate's entry point. It listens for peers, and dispatches each connection by its kind.
+//!
+//! A connection begins with a *hello*, which states the sender's node id and the kind of the connection:
+//!
+//! - A *link* carries the Raft messages of all groups between two nodes.
+//! - A snapshot connection carries a snapshot's file.
+//! - An *inquiry* is one request and its response. It may instead open a *tunnel*, which is a byte stream for the application.
+//! - An *introduction* announces the sender's address.
+//!
+//! A cluster may have a *directory*, which is a registry of its nodes and their addresses. A registered node is *enrolled*, and
+//! the list of those nodes is the *roster*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -45,12 +55,15 @@ pub struct TcpTransport {
     local: SocketAddr,
 }
 
+/// The state that the transport shares with the tasks that serve incoming connections.
 struct Shared {
+    /// The configuration, credentials, metrics and admission rules, which all kinds of connection use.
     common: Arc<Common>,
     links: Arc<Links>,
     snapshots: Snapshots,
     inquiries: Inquiries,
     tunnels: Tunnels,
+    /// Limits the rate of warnings about refused connections.
     warnings: Throttle,
 }
 
@@ -123,8 +136,9 @@ impl TcpTransport {
             .store(false, Ordering::Relaxed);
     }
 
-    /// Whether peers have refused this process in the last few seconds, either because another process has its node id, or
-    /// because they are enrolled in a directory and this node is not.
+    /// Whether peers have refused this process in the last few seconds. There are two possible reasons:
+    /// - Another process, a *twin*, runs under the same node id.
+    /// - The peers are enrolled in a directory, and this node is not.
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
@@ -165,14 +179,13 @@ impl TcpTransport {
         admission.set_refused(nodes.into_iter().collect());
     }
 
-    /// Sets the roster, which lists the nodes that the cluster's directory has enrolled (registered). This node then exchanges
-    /// messages and snapshots only with peers that the roster admits.
+    /// Sets the roster. This node then exchanges messages and snapshots only with peers that the roster admits.
     pub fn set_roster(&self, roster: multiraft_engine::enrolment::Roster) {
         self.shared.common.admission.set_roster(roster);
     }
 
-    /// Sets the directory's addresses for the nodes in the roster. These nodes are then dialled by id, and an address from a
-    /// membership or a caller is only the last resort.
+    /// Sets the addresses that the directory has for the nodes in the roster. They take precedence: an address from a membership
+    /// or from a caller is then only the last resort.
     #[doc(hidden)]
     pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         addresses.retain(|_, address| address.is_well_formed());
@@ -293,6 +306,7 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
+    // This node may replace the member that has its id only if no other process with that id runs at the member's address.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_duplicate_ruled_out(
             &self.shared.common,
@@ -313,6 +327,7 @@ impl Transport for TcpTransport {
 
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>) {
         let ports = &self.shared.common.admission.dialler.ports;
+        // This sets the addresses at which the peer is dialled, including their configured alternatives.
         self.shared.links.name(node, ports.with_aliases(addresses));
     }
 
@@ -346,6 +361,7 @@ impl Transport for TcpTransport {
             let shared = Arc::clone(&self.shared);
             let working = async move { shared.snapshots.work().await };
             self.shared.links.spawn(working);
+            // Reload the certificate files periodically, including separate ones for outgoing connections.
             if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
                 for files in certificates.current().dialling.iter().chain([certificates]) {
                     self.shared.links.spawn(Arc::clone(files).renew_forever());
@@ -395,8 +411,8 @@ async fn listen(
     }
     for (listener, credentials) in &listeners {
         let local = listener.local_addr()?;
-        let is_open = !matches!(credentials, Credentials::Certificates(_));
-        if is_open && !config.is_exposed && !local.ip().to_canonical().is_loopback() {
+        let lacks_tls = !matches!(credentials, Credentials::Certificates(_));
+        if lacks_tls && !config.is_exposed && !local.ip().to_canonical().is_loopback() {
             return Err(Error::Exposed(local));
         }
     }
@@ -404,20 +420,21 @@ async fn listen(
 }
 
 impl Shared {
-    /// Serves an incoming connection from its hello to its end. The handshake is cancelled if `displaced` completes first.
+    /// Serves an incoming connection from its hello to its end. `evicted` completes if a newer connection takes this one's
+    /// handshake slot, which cancels the handshake.
     async fn serve(
         &self,
         hello: impl Future<Output = Result<(Stream, Hello), Error>>,
         from: SocketAddr,
-        displaced: impl Future<Output = ()>,
+        evicted: impl Future<Output = ()>,
     ) {
-        let connected = |node| self.links.get(node)?.process();
+        let connected_process_id = |node| self.links.get(node)?.process();
         let responding =
-            Box::pin(async { handshake::respond(hello.await?, &self.common, connected).await });
+            Box::pin(async { handshake::respond(hello.await?, &self.common, connected_process_id).await });
         let responding = tokio::time::timeout(self.common.config.handshake_timeout, responding);
         let outcome = tokio::select! {
             result = responding => result.unwrap_or(Err(Error::Silent)),
-            () = displaced => Err(Error::Displaced),
+            () = evicted => Err(Error::Displaced),
         };
         let result = match outcome {
             Ok(accepted) => self.on_accepted(accepted, from).await,
@@ -429,13 +446,14 @@ impl Shared {
         if matches!(error, Error::Io(_) | Error::Closed) {
             // The other end was a port probe, or a peer that was killed during the handshake.
             tracing::debug!(%from, %error, "a connection has ended early");
+        // `pass` returns `None` while warnings are throttled, and otherwise the number of refusals since the last one.
         } else if let Some(refused) = self.warnings.pass() {
             tracing::warn!(%from, %error, refused, "refused a connection");
         }
         self.common.metrics.refused.inc();
     }
 
-    /// Dispatches an authenticated connection by its kind, and serves it until it ends. Fails if the connection is still refused.
+    /// Dispatches an authenticated connection by its kind, and serves it until it ends. The handler of that kind may refuse it.
     async fn on_accepted(
         &self,
         (stream, accepted): (Stream, Accepted),
@@ -449,13 +467,15 @@ impl Shared {
         let sender = (node, peer.incarnation);
         match purpose {
             Purpose::Messages(advertised) => {
+                // A peer of an older version does not announce its address. Only the connection's source address is known then.
                 let (host, port) = (from.ip().to_canonical().to_string(), from.port());
-                let end = Reached::Unknown(PeerAddress { host, port });
-                let reached = advertised.map_or(end, Reached::Told);
+                let source = Reached::Unknown(PeerAddress { host, port });
+                let reached = advertised.map_or(source, Reached::Told);
                 self.links.serve(node, reached, (stream, peer)).await?;
             }
             Purpose::Snapshots => self.snapshots.receive(stream, sender).await,
             Purpose::Inquiry => {
+                // `serve` returns the stream if the peer opens a tunnel on it.
                 if let Some(stream) = self.inquiries.serve(&self.common, sender, stream).await? {
                     self.tunnels
                         .serve(&self.common, (node, from), stream)
@@ -483,7 +503,9 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
                 continue;
             }
         };
-        let mut place = if shared.common.admission.is_known(from.ip()) {
+        // Concurrent handshakes are limited, so each takes a slot. An address from which a peer has authenticated before has a few
+        // protected slots.
+        let mut slot = if shared.common.admission.is_known(from.ip()) {
             pending.admit_known(from.ip())
         } else {
             pending.admit(from.ip())
@@ -493,18 +515,21 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
         connections.spawn(async move {
             let hello = Box::pin(handshake::receive(stream, &credentials));
             shared
-                .serve(hello, from, async move { place.lost().await })
+                .serve(hello, from, async move { slot.lost().await })
                 .await;
         });
     }
 }
 
-/// Runs one task of [`standby::offer_forever`] for each peer that a group names.
+/// Keeps a standby connection open to each peer that shares a group with this node, if standbys are enabled.
+///
+/// A standby is an idle connection that the peer uses when it cannot dial this node, for example because of a firewall. It is then
+/// served like an incoming connection. See [`standby`].
 async fn offer_standbys(shared: Arc<Shared>) {
-    let (mut tasks, mut served) = (tokio::task::JoinSet::new(), BTreeSet::new());
+    let (mut tasks, mut peers_with_task) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {
         while let Some(Ok(peer)) = tasks.try_join_next() {
-            served.remove(&peer);
+            peers_with_task.remove(&peer);
         }
         let named = shared
             .links
@@ -512,7 +537,7 @@ async fn offer_standbys(shared: Arc<Shared>) {
             .into_keys()
             .filter(|_| shared.common.admission.has_standbys())
             .filter_map(|peer| shared.links.get(peer));
-        for link in named.filter(|link| served.insert(link.node)) {
+        for link in named.filter(|link| peers_with_task.insert(link.node)) {
             let (shared, peer) = (Arc::clone(&shared), link.node);
             let accept = move |stream: Stream, hello| {
                 let (serving, from) = (Arc::clone(&shared), SocketAddr::new(stream.remote, 0));

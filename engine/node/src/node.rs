@@ -68,7 +68,7 @@ impl From<multiraft_transport::Error> for StartError {
     }
 }
 
-/// Why a group is not created or joined. A state machine's error is another type, [`crate::machine::GroupError`].
+/// Why a group was not created or joined. This is not the error type of state machines, [`crate::machine::GroupError`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
@@ -81,10 +81,10 @@ pub enum GroupError {
     /// The node could not join the group.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// These groups of a batch were not created. The others were.
+    /// [`Node::create_all`] failed for these groups. It created the others.
     #[error("not created: {}", summary(.0))]
     NotCreated(Vec<(GroupId, BootstrapError)>),
-    /// These groups of a batch were not joined. The others were.
+    /// [`Node::join_all`] failed for these groups. It joined the others.
     #[error("not joined: {}", summary(.0))]
     NotJoined(Vec<(GroupId, JoinError)>),
 }
@@ -98,7 +98,7 @@ fn summary(failures: &[(GroupId, impl std::fmt::Display)]) -> String {
     }
 }
 
-/// Why a command has no output.
+/// Why [`Node::call`] returned no output.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
@@ -298,14 +298,16 @@ impl<M: StateMachine> Node<M> {
         &self.address
     }
 
-    /// Creates a group with these voters, given by id and address. Each of them makes the same call.
+    /// Creates a group with these voters, given by id and address. Each of those nodes must make the same call.
     ///
     /// The call has no effect if this node already has the group, whatever its members are. A service can therefore
     /// repeat it at each start.
     ///
-    /// A node that has lost its directory rejoins after this call, once the other voters have a quorum. Reads fail until
-    /// it votes again. Acknowledged commands can be lost if wiped nodes form a majority of `members`, alone or with
-    /// members that have been absent since those nodes were added.
+    /// On a node that has lost its data directory, this call rejoins the group once the other voters have a quorum. Reads on that
+    /// node fail until it is a voter again.
+    ///
+    /// Acknowledged commands can be lost if a majority of `members` consists of wiped nodes. A member that has been absent since
+    /// those nodes were added counts towards that majority, because it cannot detect that they were wiped.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
@@ -381,7 +383,7 @@ impl<M: StateMachine> Node<M> {
     /// The call waits for a quorum without a time limit, so wrap it in a timeout.
     ///
     /// # Errors
-    /// The node is not a member, is the last voter with data beside other members, or has stopped serving.
+    /// The node is not a member, or has stopped serving. The last voter with data cannot leave while the group has other members.
     pub async fn leave(&self, group: u32) -> Result<(), LeaveError> {
         self.host.leave(GroupId(group)).await
     }
@@ -405,7 +407,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the [state machine](Self::machine) has applied all of the group's commands that were acknowledged
-    /// before the call. A read of a state that has applied the returned index is linearizable.
+    /// before the call. Returns an index. A read is linearizable if it sees a state that has applied that index.
     ///
     /// # Errors
     /// No leader confirmed the read in time, or this node has no usable state of the group. A retry is always safe.

@@ -6,10 +6,10 @@
 //! | Module | Internal form | Released form |
 //! |---|---|---|
 //! | [`messages`] | [`Rpc`](crate::raft::rpc::Rpc) | [`Message`](crate::raft::message::Message) |
-//! | [`notes`] | Optional facts about a replica | Duplicate member records in an encoded membership |
-//! | [`history`] | A replica's lineage and commit index | One of those notes |
-//! | [`withdrawal`] | The reason for which an intact replica does not serve | A fixed text in a `GroupError` |
-//! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Their paths directly below [`crate::raft`] |
+//! | [`notes`] | Optional fields of a membership ("notes") | Duplicate member records, which earlier releases skip |
+//! | [`history`] | The summary of a log, with which peers detect diverged copies of a group | One of those notes |
+//! | [`withdrawal`] | The reason why an undamaged replica has stopped serving | A fixed text in a `GroupError` |
+//! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Re-exports directly below [`crate::raft`] |
 
 pub(crate) mod history;
 pub(crate) mod messages;

@@ -1,4 +1,6 @@
-//! The settings of the Raft core: timeouts, size limits and optional behaviour. Times are in ticks of the driver's clock.
+//! The settings of the Raft core: timeouts, size limits and optional behaviour.
+//!
+//! Times are in ticks of the caller's clock. A *block* is a run of consecutive entries that is stored and sent as a unit.
 
 use super::log::ApplyRule;
 use super::progress::Window;
@@ -12,10 +14,10 @@ pub struct Limits {
     pub election_ticks: u32,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// The quiescence period: ticks for which the followers of an idle group suspend their election timers. The leader sends
-    /// nothing for three quarters of it. Zero disables quiescence. See [`super::extensions::quiescence`].
+    /// Ticks for which an idle group may pause its heartbeats (quiescence). The followers suspend their election timers for this
+    /// long, and the leader is silent for three quarters of that time. Zero disables it. See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
-    /// Ticks after which a leader with a pending write steps down. A hung disk should end a leadership, but a slow sync should not.
+    /// Ticks after which a leader steps down if a write has not finished. The value should exceed the time of a slow sync.
     pub stuck_disk_ticks: u32,
     /// Whether a pre-vote precedes each election (thesis §9.6).
     pub pre_vote: bool,
@@ -24,19 +26,21 @@ pub struct Limits {
     pub check_quorum: bool,
     /// The limits for the appends in flight to one peer.
     pub window: Window,
-    /// The maximum size of the blocks in one append, and of the proposals in one forwarded message. A larger one is sent alone.
+    /// The maximum size of the blocks in one append, and of the proposals in one forwarded message. A single block or proposal that
+    /// exceeds it is sent in a message of its own.
     pub append_bytes: usize,
     /// The maximum size of one proposal. It must be far below the maximum size of a block.
     pub proposal_bytes: usize,
     /// The total size of unapplied proposals above which a leader refuses more.
     pub uncommitted_bytes: usize,
-    /// The size of the cache of recent blocks. Blocks that are not durable or not handed to the apply stage yet may exceed it.
+    /// The size of the cache of recent blocks. The cache exceeds it to keep blocks that are not yet durable, or not yet queued for
+    /// the state machine.
     pub cache_bytes: usize,
     /// The maximum size of the entries that are queued for the state machine.
     pub apply_bytes: usize,
     /// When a follower learns of a new commit index.
     pub commit_notice: CommitNotice,
-    /// When committed entries may be applied. The engine's own drivers always use [`ApplyRule::Durable`].
+    /// When committed entries may be applied. The engine itself always uses [`ApplyRule::Durable`].
     pub apply_rule: ApplyRule,
     /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,
@@ -97,8 +101,8 @@ pub enum OnRemoval {
 pub enum CommitNotice {
     /// At once, with an extra message if necessary. This suits a service whose clients watch the state on followers.
     AtOnce,
-    /// At once for a configuration change, and if a proposal or read of that follower waits for it. Otherwise with the next append
-    /// or heartbeat, so a follower's state may lag by two heartbeat intervals.
+    /// With the next append or heartbeat, so a follower's state may lag by two heartbeat intervals. The follower is informed at
+    /// once only of a configuration change, or if one of its proposals or reads waits for the commit.
     OnDemand,
 }
 

@@ -26,8 +26,8 @@ pub struct Envelope {
     pub from: NodeId,
     /// The receiving node.
     pub to: NodeId,
-    /// The sender's term. A pre-vote has the term of the planned election instead (thesis §9.6). Requests that must not depend on
-    /// a term have zero, such as those of a replica that may have lost its term.
+    /// The sender's term. A pre-vote has the term of the planned election instead (thesis §9.6). The term is zero in a request
+    /// that must not depend on it, such as a request from a replica that may have lost its stored term.
     pub term: Term,
     /// The sender's incarnation, which is the random id of its data directory. The receiving transport fills it in from the
     /// connection. It is 0 in an outgoing message, and if it is unknown.
@@ -74,7 +74,7 @@ pub enum Message {
     },
     /// The response to [`Message::AppendEntries`]. Accepted entries are durable before it is sent.
     AppendEntriesResponse(AppendResponse),
-    /// Shows that the leader is alive (Raft §5.2). It is small, so that the heartbeats of many groups fit into one list.
+    /// Shows that the leader is alive (Raft §5.2). It is small, so that the transport can send those of many groups together.
     Heartbeat {
         /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
@@ -108,7 +108,8 @@ pub enum Message {
         /// The voter that should lead.
         to: NodeId,
     },
-    /// Requests the leadership for the sender, or offers it if the sender leads. See [`super::extensions::placement`].
+    /// Balances leaderships. From a follower, it asks the leader for a transfer. From the leader, it offers a transfer to the
+    /// receiver. See [`super::extensions::placement`].
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
@@ -121,7 +122,7 @@ pub enum Message {
     Propose {
         /// The request number of the first payload. The following payloads have consecutive numbers.
         first_request: u64,
-        /// One command each.
+        /// The proposed commands.
         payloads: Vec<Bytes>,
     },
     /// The response to forwarded proposals: their position in the leader's log, or their refusal.
@@ -145,14 +146,15 @@ pub enum Message {
         /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Asks whether the sender is still a member, and wakes a quiesced receiver. See [`super::extensions::removal`].
+    /// Asks whether the sender is still a member. It also wakes an idle (quiesced) receiver. See [`super::extensions::removal`].
     AmIMember,
-    /// The negative response to [`Message::AmIMember`]. Its content is durable before it is sent.
+    /// Informs the receiver that it is no longer a member, in response to [`Message::AmIMember`]. The reported membership is
+    /// durable before it is sent.
     ///
-    /// The message also carries a summary of a replica's log, with which peers detect diverged copies of the group. The membership
-    /// may then contain the receiver.
+    /// This variant has a second use: it carries a summary of the sender's log, with which peers detect diverged copies of the
+    /// group. In that use, the membership may contain the receiver.
     Removed {
-        /// The sender's membership. It is shared, because any node can request it repeatedly.
+        /// The sender's membership. The `Arc` avoids a copy for each response, because any node can ask repeatedly.
         membership: Arc<Membership>,
         /// The sender's applied index, at which `membership` is in effect.
         applied: Index,
@@ -186,15 +188,15 @@ pub enum JoinRefusal {
     /// Another member has the same address.
     #[error("another member has this address")]
     AddressTaken,
-    /// The node's previous incarnation is the last voter with data. The group needs a quorum recovery instead.
+    /// The node has lost its disk, and was the group's last voter with data. The group needs a quorum recovery instead.
     #[error("the data that was lost here was that of the group's last voter")]
     LastVoter,
-    /// See [`super::Joins::Invited`].
+    /// The group accepts only nodes that a member has added. See [`super::Joins::Invited`].
     #[error("the group takes only invited nodes: add this node at a member first")]
     NotInvited,
 }
 
-/// The way in which the rules of terms apply to a message.
+/// How the receiver treats the term of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// The leader of the term sends it, and the receiver follows that leader.
@@ -206,7 +208,7 @@ pub enum Scope {
 }
 
 impl Message {
-    /// Returns how the rules of terms apply to this message.
+    /// Returns how the receiver treats the term of this message.
     pub fn scope(&self) -> Scope {
         match self {
             Self::AppendEntries { .. }
@@ -234,7 +236,7 @@ impl Message {
         }
     }
 
-    /// Returns the size of the message's variable parts: commands, entries and members.
+    /// Returns the size of the message's variable parts: commands, entries and members. Queue limits count this size.
     pub fn payload_bytes(&self) -> usize {
         /// The memory that one member uses, excluding its host name.
         const MEMBER_BYTES: usize = 64;
@@ -337,7 +339,8 @@ pub enum AppendResponse {
     Rejected {
         /// The `prev_index` of the rejected append, by which the leader recognises a stale response.
         prev: Index,
-        /// The highest index that may match. Its term is at most the append's `prev_term`.
+        /// The highest index at which the logs may match. The leader uses it to skip many conflicting entries at once. The term
+        /// of that entry is at most the append's `prev_term`.
         hint_index: Index,
         /// The term of the follower's entry at `hint_index`.
         hint_term: Term,

@@ -52,6 +52,9 @@ pub fn joint_index(
 
 /// Returns the highest index such that every majority of `voters` includes a voter that `stays` and holds that index.
 /// The result is zero if too few voters stay.
+///
+/// This index limits commits while a pending change removes voters. The remaining voters can then block the election of a
+/// candidate that lacks a committed entry.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
     stays: impl Fn(NodeId) -> bool,
@@ -124,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn enough_of_those_who_stay_hold_it_that_no_majority_is_without_one() {
+    fn blocking_index_is_held_by_a_remaining_voter_in_every_majority() {
         for (matched, leaving, want) in [
             (&[9, 0][..], 2, 9), // a majority of two includes both
             (&[9, 0, 9], 3, 0),
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn an_election_is_lost_once_no_majority_is_left() {
+    fn an_election_is_lost_once_a_majority_is_impossible() {
         let voters = ids(4);
         for (votes, want) in [
             ([Some(true), Some(true), None, None], VoteResult::Pending),

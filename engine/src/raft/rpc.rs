@@ -1,7 +1,7 @@
-//! The messages between the replicas of a group, with one variant for each meaning.
+//! The messages between the replicas of a group, in the form that the Raft core uses.
 //!
-//! The released [`Message`](super::message::Message) cannot gain a variant, so several of these share one of its variants.
-//! [`crate::compat::messages`] converts between the two when a message enters or leaves the core.
+//! The public [`Message`](super::message::Message) is frozen for compatibility, so one of its variants may have several meanings.
+//! [`Rpc`] has one variant for each meaning. [`crate::compat::messages`] converts a message when it enters or leaves the core.
 //!
 //! The first four sections of [`Rpc`] are standard Raft. The remaining ones belong to [`super::extensions`].
 
@@ -31,7 +31,7 @@ pub(crate) struct Sender {
     pub node: NodeId,
     /// The id of the sender's data directory, or 0 if the transport does not know it.
     pub incarnation: u64,
-    /// The sender's term (Raft §5.1). A pre-vote and its grant have the term of the planned election instead.
+    /// The sender's term (Raft §5.1). A pre-vote request and a granting response have the term of the planned election instead.
     pub term: Term,
 }
 
@@ -46,8 +46,8 @@ pub(crate) enum Rpc {
     },
     /// Asks for the receiver's vote (Raft §5.2).
     RequestVote(VoteRequest),
-    /// The response repeats the end of the candidate's log. A candidate asks before its own write is durable, so after a crash it
-    /// can ask again in the same term with a shorter log. A delayed vote for the longer log must not count then.
+    /// The response repeats the index and term of the candidate's last entry. A candidate requests votes before its own write is
+    /// durable. After a crash, it can therefore campaign in the same term with a shorter log, for which an old vote must not count.
     RequestVoteResponse {
         granted: bool,
         last_index: Index,
@@ -67,8 +67,8 @@ pub(crate) enum Rpc {
     AppendEntriesResponse(AppendResponse),
     /// Prevents elections, carries the commit index, and confirms the leadership for reads (thesis §6.4).
     ///
-    /// The paper uses an empty append instead. A heartbeat checks no log position, so the transport can pack those of many groups
-    /// into one list. Its commit index therefore never exceeds the receiver's match index.
+    /// The paper uses an empty append instead. A heartbeat checks no log position, so the transport can send those of many groups
+    /// together. Without that check, its commit index must not exceed the receiver's match index.
     Heartbeat {
         commit: Index,
         read_round: u64,
@@ -119,7 +119,7 @@ pub(crate) enum Rpc {
         index: Option<Index>,
     },
 
-    // Quiescence
+    // Quiescence: an idle group pauses its heartbeats and election timers.
     /// Announces that the leader sends no heartbeats for `ticks`.
     Quiesce {
         commit: Index,
@@ -132,12 +132,13 @@ pub(crate) enum Rpc {
     /// Asks to add a node to the group. A follower forwards it to the leader.
     Join {
         request: Box<JoinRequest>,
-        /// Whether the node would be a witness that cannot vote yet ([`super::extensions::barrier`]).
+        /// Whether the node joins as a witness (a voter without data), and cannot vote yet because it has no barrier. See
+        /// [`Self::BarrierRequest`].
         lacks_barrier: bool,
     },
     JoinRefused(JoinRefusal),
-    /// Asks for a barrier: a committed index that a replica without a log must reach.
-    /// The nonce is unique to that replica's process.
+    /// Asks for a *barrier*: a committed index that a replica with an empty log must reach before it votes. The nonce differs at
+    /// each start of the sender, so that it can ignore old responses. See [`super::extensions::barrier`].
     BarrierRequest {
         nonce: u64,
     },
@@ -148,14 +149,15 @@ pub(crate) enum Rpc {
     },
     /// Asks whether the sender is still a member.
     MembershipRequest,
-    /// Informs a replica that the sender's configuration lacks it, or has another incarnation of its node.
+    /// Informs a replica that the sender's configuration lacks it, or has recorded another data directory for its node.
     RemovalNotice(Report),
     /// Carries the commit index to a voter without a leader, which may hold a committed change that it has not applied.
     CommitNotice(Report),
 
-    // Histories
-    /// Asks for the receiver's history, before the sender follows it or votes for it. The nonce is unique to the sender's process.
-    /// A history distinguishes logs that reuse the same indexes and terms ([`super::extensions::lineage`]).
+    // Histories: a group that was bootstrapped twice, or restored from old disks, has logs with different entries at the same index
+    // and term. Replicas compare summaries of their histories to detect that (`super::extensions::lineage`).
+    /// Asks for a summary of the receiver's history, before the sender follows it or votes for it. The nonce differs at each start
+    /// of the sender.
     HistoryRequest {
         nonce: u64,
     },
@@ -177,7 +179,7 @@ pub(crate) struct Report {
 }
 
 impl Rpc {
-    /// Returns how the rules of terms apply to this message.
+    /// Returns how the receiver treats the term of this message.
     pub fn scope(&self) -> Scope {
         match self {
             Self::AppendEntries { .. }

@@ -1,16 +1,18 @@
-//! Passes committed configuration changes to the core, stores the new membership, and responds to the callers.
+//! Puts committed configuration changes into effect, stores the new membership, and responds to the callers.
+//!
+//! A shard runs the Raft logic (the *core*) of many replicas in one loop. Each iteration of that loop is a *turn*. A separate
+//! worker, the *apply stage*, applies committed entries to the state machine.
 //!
 //! A change takes effect just before it is applied, not when it is appended. The steps are:
 //! 1. The core returns the committed entry. The shard holds it and all later entries back from the apply stage.
-//! 2. The next turn (iteration of the shard's loop) passes the change to the core. It also writes the new membership to the
-//!    replica's description, which is the metadata in the log.
-//! 3. When that write is durable, the held entries go to the state machine.
+//! 2. The next turn passes the change to the core. It also writes the new membership to the replica's *description*, which is
+//!    its metadata in the log.
+//! 3. When that write is durable, the held entries go to the apply stage.
 //!
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! The **core** is the replica's Raft state machine. The **apply stage** is the worker that applies committed entries. A
-//! **witness** is a voter without entry payloads or state.
+//! A replica's `Transitions` hold the state of these steps. They are allocated only while they are needed.
 
 use super::replica::Replica;
 use super::transitions::Transitions;
@@ -33,6 +35,7 @@ impl<P, R> Shard<P, R> {
         reply: MembershipReply,
     ) {
         let turn = &mut self.turn;
+        // A shard is fenced once a fatal error has stopped it permanently.
         let error = match (&turn.fenced, self.groups.get_mut(&group)) {
             (Some(error), _) => ChangeMembershipError::Fenced(error.clone()),
             (None, None) => ChangeMembershipError::UnknownGroup(group),
@@ -94,6 +97,9 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Submits committed blocks to the apply stage, or holds them back if a change is pending (step 1).
+    ///
+    /// A *witness* is a voter without state, and is sent entries without payloads (headers only). Such entries at a replica with
+    /// data show that the group has made it a witness.
     pub(super) fn submit_committed(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
         let Some(last_index) = blocks.last().map(Block::last) else {
             return;
@@ -132,7 +138,8 @@ impl<P, R> Replica<P, R> {
         self.count_submitted_bytes(turn, bytes);
     }
 
-    /// Puts changes into effect as soon as they are committed, if the replica cannot apply entries. Otherwise:
+    /// Puts changes into effect as soon as they are committed, if the replica is halted or waits for a snapshot. Such a replica
+    /// applies no entries, so it would never reach step 1. The group could then deadlock:
     /// 1. The replica has the group's newest entry, so no other replica can be elected.
     /// 2. It may not campaign while a committed change is not in effect.
     /// 3. The group has no leader, so the replica never gets a snapshot.
@@ -155,7 +162,7 @@ impl<P, R> Replica<P, R> {
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
             self.step_core(turn, Input::ConfChange(index, Box::new(change)));
-            turn.memberships.share(&mut self.raft);
+            turn.memberships.share(&mut self.raft); // groups with equal memberships share one copy
             was_witness |= self.update_witness_flag();
             let membership = self.raft.membership();
             if *membership != *old {
@@ -184,7 +191,7 @@ impl<P, R> Replica<P, R> {
         if was_witness {
             self.request_state_as_former_witness(turn);
         }
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // the core's output is collected at the end of the turn
         self.on_membership_changed(turn);
         self.maybe_request_leadership(turn);
         self.refuse_changes(turn, last_index);
@@ -200,7 +207,7 @@ impl<P, R> Replica<P, R> {
     /// Updates the peer addresses and the leadership counts after a membership change.
     pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
-        self.update_spread(turn);
+        self.update_spread(turn); // the counts by which leaderships are balanced across nodes
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }
@@ -240,7 +247,7 @@ impl<P, R> Replica<P, R> {
                 .take()
                 .unwrap_or_default();
             turn.out.apply.extend(held_apply_tasks);
-            self.maybe_save(turn);
+            self.maybe_save(turn); // starts a snapshot or a flush, if one is due
         }
     }
 

@@ -1,8 +1,8 @@
 //! Delays the proposals of a busy group, so that it does not slow down the other groups of its node.
 //!
 //! All groups share the log's writes, the connections and the apply worker, and each of these works in FIFO order. Only the leader
-//! sees all proposals of a group before they enter those queues. While other groups write on its node, the leader therefore holds
-//! proposals back as long as its unapplied bytes exceed a quarter of the append size limit.
+//! sees all proposals of a group before they enter those queues, so the leader delays them. This is *pacing*. A proposal is held
+//! back if other groups have recently written on the node, and its own group has more than `append_bytes / 4` of unapplied bytes.
 //!
 //! - Held proposals keep their order. To Raft they look like delayed messages, so safety is unaffected.
 //! - Pacing refuses no proposal.
@@ -22,7 +22,7 @@ use crate::traits::GroupWrite;
 /// The length of a pause in pacing, in election timeouts.
 const PAUSE_ELECTION_TIMEOUTS: u64 = 10;
 
-/// Detects whether several groups write to the node's log. All shards share it.
+/// Detects whether several groups write to the node's log. All shards (the workers that run the groups) share it.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
     /// The id of the group that has written last.
@@ -75,9 +75,9 @@ pub(super) struct HeldProposals {
 }
 
 impl HeldProposals {
-    /// Whether pacing should pause. That is so in either of these cases:
+    /// Whether pacing delays the group too much, and should pause. Either of these conditions suffices:
     /// - The oldest proposal has waited for half an election timeout.
-    /// - Holding has lasted that long, and has released less than one full append per tick.
+    /// - Proposals have been held for half an election timeout, and less than `append_bytes` per tick was released on average.
     fn is_too_slow(&self, limits: &Limits) -> bool {
         let max_ticks = u64::from(limits.election_ticks / 2);
         let min_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
@@ -92,6 +92,7 @@ impl<P, R> Replica<P, R> {
     /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight. A proposal counts
     /// in `uncommitted_bytes` until it is applied.
     fn must_hold_proposals(&self, turn: &Turn<P, R>) -> bool {
+        // Pacing is active after its last pause has ended, and for as long as the log counts as shared.
         (self.pacing_resumes_at..turn.log_sharing.shared_until).contains(&turn.ticks)
             && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
@@ -106,7 +107,7 @@ impl<P, R> Replica<P, R> {
             .inputs
             .push_back((input, bytes, held_proposals.ticks));
         held_proposals.bytes += bytes;
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // the shard then visits this replica at the end of its current loop iteration
     }
 
     /// Passes on as many held proposals as pacing allows. Pauses pacing if it is too slow, or if it holds too many bytes.

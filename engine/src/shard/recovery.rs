@@ -32,7 +32,7 @@ impl<P, R> Shard<P, R> {
         };
         if checked.is_ok() {
             self.with_replica(group, |replica, turn| {
-                replica.clear_outcast(turn); // an earlier recovery may have left this replica out
+                replica.clear_outcast(turn); // ends this replica's exclusion by an earlier recovery, if any
                 replica.step(turn, Input::Recover(survivors));
             });
         }

@@ -1,4 +1,5 @@
-//! A simulated cluster: the network, the faults, the clients, and the order in which processes run.
+//! A simulated cluster that tests a user's state machine. It controls the network, the faults, the clients, and the order in
+//! which the nodes run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
@@ -27,7 +28,7 @@ use crate::node::membership;
 /// The id of each node's data directory. It is constant, because disks are never replaced.
 const INCARNATION: u64 = 1;
 const TICK: Duration = Duration::from_millis(100);
-/// The loop iterations (turns) of each process in a tick.
+/// The number of times that each node's event loop runs in a tick. One such iteration is a *turn*.
 const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`].
 const ON_TIME_TICKS: u32 = 5;
@@ -36,23 +37,28 @@ const WARM_UP_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
 const RECOVERY_TICKS: u32 = 3_000;
 
-/// A client that waits for the output of this command.
-type Client = (GroupId, Bytes);
+/// A client's request: the group and the command. The engine returns it with the result, so that the two can be compared.
+type ClientRequest = (GroupId, Bytes);
 
-/// A process, and the work that its stages have not done yet.
-struct Running<M: StateMachine> {
-    process: Process<Recorder<M>, Client, ()>,
-    apply_tasks: Vec<ApplyTask<Client>>,
+/// A running node, and the queued tasks of its background workers ("stages"), which the simulation runs at random times.
+struct RunningNode<M: StateMachine> {
+    /// The node's engine. `Recorder` wraps the user's state machine, and records its calls for the oracle.
+    process: Process<Recorder<M>, ClientRequest, ()>,
+    apply_tasks: Vec<ApplyTask<ClientRequest>>,
     snapshot_tasks: Vec<SnapshotTask>,
     /// The groups that this node leads, each with the tick at which it became leader.
     leading: BTreeMap<GroupId, u32>,
 }
 
-/// The user's machine and workload.
+/// The subject of the test: the user's state machine, and the commands for it.
 pub(super) struct Subject<'a, M, V> {
+    /// The parent of the state machines' directories.
     pub dir: &'a Path,
+    /// Opens a state machine in a directory.
     pub open: &'a dyn Fn(&Path) -> M,
+    /// Returns a group's state in a form that can be compared.
     pub inspect: &'a dyn Fn(&M, GroupId) -> V,
+    /// Generates a command for a group from a random number.
     pub workload: &'a mut dyn FnMut(GroupId, u64) -> Bytes,
 }
 
@@ -67,10 +73,11 @@ impl<M, V> Subject<'_, M, V> {
 /// The simulated nodes, their disks and the network between them.
 pub(super) struct Cluster<'a, M: StateMachine, V> {
     subject: Subject<'a, M, V>,
-    /// Checks each replica against a reference machine.
+    /// Checks each replica against a reference copy of the state machine.
     oracle: Oracle<'a, M, V>,
     report: &'a mut Report,
-    /// The generator for faults and commands. They stay the same even if a machine's own threads change the rest of the run.
+    /// The generator for faults and commands. It is separate from `rng`, so that a seed gives the same faults and commands even if
+    /// the state machine's own threads make the rest of the run nondeterministic.
     fault_rng: SmallRng,
     /// The generator for delays and losses.
     rng: SmallRng,
@@ -79,10 +86,11 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     end: u32,
     nodes: Vec<NodeId>,
     groups: Vec<GroupId>,
+    /// The two disks of each node: one for the log, and one for snapshots.
     disks: BTreeMap<NodeId, Disks>,
-    running: BTreeMap<NodeId, Running<M>>,
+    running: BTreeMap<NodeId, RunningNode<M>>,
     /// The stopped nodes, and the ticks at which they start.
-    starts: BTreeMap<NodeId, u32>,
+    start_ticks: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
     network: Vec<(u32, Envelope)>,
     /// The nodes on one side of a partition, and the tick at which it heals.
@@ -102,7 +110,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             end: settings.ticks,
             disks: nodes.iter().map(new_disks).collect(),
             running: BTreeMap::new(),
-            starts: nodes.iter().map(|&node| (node, 0)).collect(),
+            start_ticks: nodes.iter().map(|&node| (node, 0)).collect(),
             network: Vec::new(),
             partition: (BTreeSet::new(), 0),
             subject,
@@ -127,12 +135,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         if self.report.acknowledged == 0 {
             return Err((Rule::Settings, "no command was acknowledged".to_owned()));
         }
-        self.recover_from_blackout()
+        self.crash_all_and_check_recovery()
     }
 
     /// Crashes all nodes. Each replica must then apply all committed entries, and the first entry of a new leader.
-    fn recover_from_blackout(&mut self) -> Result<(), Violation> {
+    fn crash_all_and_check_recovery(&mut self) -> Result<(), Violation> {
         let committed = self.oracle.committed();
+        // Heal the partition, and restart each node at once.
         self.partition.1 = self.tick;
         for node in self.nodes.clone() {
             self.crash(node, self.tick);
@@ -155,7 +164,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.report.trace.push(line);
     }
 
-    fn push(&mut self, node: NodeId, input: ShardInput<Client, ()>) {
+    fn push(&mut self, node: NodeId, input: ShardInput<ClientRequest, ()>) {
         if let Some(running) = self.running.get_mut(&node) {
             running.process.inbox.push(input);
         }
@@ -211,13 +220,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
 
     /// Cuts a node's power until tick `until`, perhaps in the middle of a log write.
     fn crash(&mut self, node: NodeId, until: u32) {
-        self.starts.insert(node, until);
+        self.start_ticks.insert(node, until);
         let Some(mut running) = self.running.remove(&node) else {
             return;
         };
         self.trace(node, "crashes");
         self.report.crashes += 1;
         let [log, snapshots] = &self.disks[&node];
+        // The power fails after up to two more disk operations. The log tries to write one last batch, and the process ends.
         log.fail_from(log.operations() + self.rng.random_range(0..3));
         drop((running.process.turn_writer(), running));
         log.crash(self.rng.random());
@@ -248,8 +258,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let members = membership(self.nodes.iter().map(member)).expect("valid addresses");
         let create = |&group| ShardInput::Bootstrap(group, members.clone(), Box::new(drop));
         process.inbox.extend(self.groups.iter().map(create));
-        self.starts.remove(&node);
-        let running = Running {
+        self.start_ticks.remove(&node);
+        let running = RunningNode {
             process,
             apply_tasks: Vec::new(),
             snapshot_tasks: Vec::new(),
@@ -263,7 +273,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn run_tick(&mut self) -> Result<(), Violation> {
         let (nodes, tick) = (self.nodes.clone(), self.tick);
         for &node in &nodes {
-            if self.starts.get(&node).is_some_and(|&at| at <= tick) {
+            if self.start_ticks.get(&node).is_some_and(|&at| at <= tick) {
                 self.start(node)?;
             }
             self.push(node, ShardInput::Tick);
@@ -307,9 +317,9 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// Runs one turn of a process. Its stages lag at random, so batch sizes vary, and further entries are applied
-    /// before a snapshot's view is written.
-    fn turn(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
+    /// Runs one turn of a node. The log writer, the apply stage and the snapshot tasks each run only with some probability.
+    /// Batch sizes therefore vary, and further entries are applied between taking a snapshot and writing it.
+    fn turn(&mut self, node: NodeId, running: &mut RunningNode<M>) -> Result<(), Violation> {
         let turn = running.process.turn_shard(self.tick.into());
         let effects = turn.map_err(to_violation(Rule::Replication, node))?;
         running.apply_tasks.extend(effects.apply);
@@ -340,7 +350,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn on_event(
         &mut self,
         node: NodeId,
-        running: &mut Running<M>,
+        running: &mut RunningNode<M>,
         event: &GroupEvent,
     ) -> Result<(), Violation> {
         match *event {
@@ -370,7 +380,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     /// Runs one round of the apply stage, and checks that each client gets the output of its own command.
-    fn apply(&mut self, node: NodeId, running: &mut Running<M>) -> Result<(), Violation> {
+    fn apply(&mut self, node: NodeId, running: &mut RunningNode<M>) -> Result<(), Violation> {
         let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
         let round = process.applier.run(std::mem::take(tasks));
         let round = round.map_err(to_violation(Rule::NoFailure, node))?;
@@ -383,6 +393,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             }
             self.report.acknowledged += 1;
         }
+        // Report the new applied indexes, and the groups whose state machine has failed.
         process.inbox.push(ShardInput::Applied(round.marks));
         process.inbox.push(ShardInput::Halted(round.halted));
         running.snapshot_tasks.extend(round.snapshots);
@@ -392,7 +403,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn run_snapshot_task(
         &mut self,
         node: NodeId,
-        running: &mut Running<M>,
+        running: &mut RunningNode<M>,
         task: SnapshotTask,
     ) -> Result<(), Violation> {
         let process = &mut running.process;
@@ -414,7 +425,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 }
 
-fn proposal((group, command): Client) -> ShardInput<Client, ()> {
+fn proposal((group, command): ClientRequest) -> ShardInput<ClientRequest, ()> {
     ShardInput::Propose(group, command.clone(), (group, command))
 }
 

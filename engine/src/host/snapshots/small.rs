@@ -1,7 +1,8 @@
 //! The threads for the snapshots of small groups.
 //!
-//! A large group's snapshot needs bandwidth and memory, so only a few threads do that work. A small group's snapshot is mostly
-//! a sequence of syncs. Many of those run at once, because a file system serves all waiting syncs with one journal commit.
+//! A large group's snapshot needs bandwidth and memory, so only a few threads do that work. A small group's snapshot spends most
+//! of its time waiting for syncs. Many small snapshots therefore run at once, because a file system serves all waiting syncs with
+//! one journal commit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -16,11 +17,11 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// The number of concurrent joins up to which restores start at once. The disk is then mostly idle, so batching would only delay
+/// Restores are not batched while at most this many groups are joining. The disk is then mostly idle, so batching would only delay
 /// them.
 const FEW_JOINS: usize = 8;
-/// The longest time that a restore waits for its batch (its "wave") to fill.
-const WAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time that a restore waits for its batch to fill.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> Inner<M> {
     /// Spawns a thread for each small work item, and passes large items to the regular snapshot threads. The spawned threads
@@ -33,6 +34,7 @@ impl<M: StateMachine> Inner<M> {
                 if running == MAX_THREADS && done_receiver.recv().is_ok() {
                     running -= 1;
                 }
+                // The work is sent to the thread after the spawn, so that a failed spawn does not drop it.
                 let ((work_sender, work_receiver), done_sender) = (mpsc::channel(), &done_sender);
                 let thread = thread::Builder::new().name(Thread::SmallSnapshots.to_string());
                 let spawned = thread.spawn_scoped(scope, move || {
@@ -59,31 +61,33 @@ impl<M: StateMachine> Inner<M> {
     /// Calls `start` with the work of each small group, until the host stops.
     ///
     /// Snapshots arrive one at a time, so each restore would finish before the next one starts, and they would share no journal
-    /// commit. While many groups are joining, restores are therefore collected and started together, as a *wave*.
+    /// commit. While many groups are joining, restores are therefore collected and started together, as a batch.
     fn dispatch_by_size(&self, start: &mut dyn FnMut(Work)) {
         let SnapshotQueues {
             unclassified,
             large,
             ..
         } = &self.snapshot_queues;
-        let has_membership_call = |group| self.membership_calls.lock().contains_key(&group);
-        let (mut wave, mut deadline) = (Vec::new(), Instant::now());
+        // `membership_calls` lists the groups that a caller is waiting to join or leave.
+        let is_joining_or_leaving = |group| self.membership_calls.lock().contains_key(&group);
+        let (mut batch, mut deadline) = (Vec::new(), Instant::now());
         while let Some(work) = unclassified.take() {
             match work {
                 _ if !self.is_small(&work) => drop(work.enqueue(large)),
-                Work::Task(SnapshotTask::Restore(group, _)) if has_membership_call(group) => {
-                    if wave.is_empty() {
-                        deadline = Instant::now() + WAVE_TIMEOUT;
+                Work::Task(SnapshotTask::Restore(group, _)) if is_joining_or_leaving(group) => {
+                    if batch.is_empty() {
+                        deadline = Instant::now() + BATCH_TIMEOUT;
                     }
-                    wave.push(work);
+                    batch.push(work);
                 }
                 Work::Begin(_) | Work::Task(_) => start(work),
             }
-            // Half of the joining groups receive their snapshots while the other half is being restored.
+            // A batch takes half of the joining groups, so that the other half receives its snapshots while the batch is restored.
             let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
-            let wave_size = (joins / 2).min(MAX_THREADS);
-            if wave.len() >= wave_size || !unclassified.wait_until(deadline) {
-                wave.drain(..).for_each(&mut *start);
+            let batch_size = (joins / 2).min(MAX_THREADS);
+            // `wait_until` returns false if the deadline passes before more work arrives.
+            if batch.len() >= batch_size || !unclassified.wait_until(deadline) {
+                batch.drain(..).for_each(&mut *start);
             }
         }
     }

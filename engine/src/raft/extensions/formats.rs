@@ -2,7 +2,9 @@
 //!
 //! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
 //! member announces its format with a configuration change, whenever the group has recorded a different one for it. The group's
-//! format is the minimum over the members that apply commands ([`Formats::in_force`]). Proposals must use no newer one. Otherwise:
+//! format is the minimum over the members that apply commands ([`Formats::in_force`]).
+//!
+//! A proposal must not use a newer format than the group's. Otherwise:
 //!
 //! 1. One node of three is upgraded, becomes the leader, and appends a new command.
 //! 2. The other two can neither apply nor skip that command, so they halt.
@@ -12,8 +14,8 @@
 //! announced the new format, its commands may be in the log. The group's format therefore never decreases, and an older node halts
 //! at the first such command.
 //!
-//! A group also records the format in which it was created, so that a new release can treat new groups differently. That number is
-//! stored and sent in the upper 16 bits of a format number, which releases without this feature preserve.
+//! A group also records the format in which it was created (*founded*), so that a new release can treat new groups differently.
+//! That format is packed into the upper 16 bits of a stored format number. Releases without this feature preserve those bits.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +29,7 @@ use crate::types::NodeId;
 /// The command format that every release supports.
 pub const FIRST_FORMAT: u32 = 1;
 
-/// The bits of a stored number that hold a format.
+/// The number of low bits of a packed number that hold the format.
 const FORMAT_BITS: u32 = 16;
 
 /// Packs a format, and the format in which the group was created, into one number.
@@ -35,7 +37,7 @@ fn pack(format: u32, founded_in: u32) -> u32 {
     format | founded_in << FORMAT_BITS
 }
 
-/// Reverses [`pack`].
+/// Reverses [`pack`], and returns `(format, founded_in)`.
 fn unpack(number: u32) -> (u32, u32) {
     (number % (1 << FORMAT_BITS), number >> FORMAT_BITS)
 }
@@ -47,9 +49,10 @@ pub struct Formats {
     pub(in crate::raft) group_format: u32,
     /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// The digests of the initial members. The field is here because the released [`Membership`] cannot gain a private field.
+    /// Hashes of the group's initial members. They are unrelated to formats, but the public [`Membership`] cannot gain a private
+    /// field without breaking its users.
     pub(in crate::raft) founders: Founders,
-    /// The history summary that is attached to a stored or sent membership. It is empty in a membership that is in use.
+    /// A summary of the replica's log, which is here for the same reason. It is set only while a membership is stored or sent.
     pub(crate) history_summary: AttachedSummary,
 }
 
@@ -117,7 +120,7 @@ impl Formats {
 }
 
 impl Membership {
-    /// Returns the newest format that halts no voter: [`Formats::in_force`], or less while a voter runs an older release.
+    /// Returns the newest format that all voters can apply. It is below [`Formats::in_force`] while a voter runs an older release.
     ///
     /// A learner does not count, because it announces its format only when it has caught up.
     pub fn usable_format(&self) -> u32 {
@@ -151,8 +154,8 @@ impl Group {
         // Only one change can be pending at a time. The one that records the node's incarnation (data directory id) is more urgent.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A rejoining replica announces only once it has its final role. If it is wiped again before that, the missing announcement
-        // shows that it was not meant to stay a learner.
+        // A replica that rejoins after losing its disk is a learner at first, and announces only once it has its final role. If it
+        // is wiped again before that, the missing announcement shows that it still needs a promotion (`Group::rejoin_member`).
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
         applies_commands && is_recorded && !is_rejoining && !self.cannot_apply()
@@ -198,8 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn the_format_rises_with_the_last_member_and_never_falls() {
+    fn the_group_format_rises_once_all_members_support_it_and_never_falls() {
         let mut formats = Formats::default();
+        // Each row has the announcements as `(node, format)`, the members, and the expected format of the group.
         for (reported, members, in_force) in [
             (vec![(1, 2)], vec![1, 2, 3], 1),
             (vec![(2, 3)], vec![1, 2, 3], 1),
@@ -223,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_rolled_back_holds_new_commands_back() {
+    fn a_downgraded_voter_lowers_the_usable_format() {
         let member = |role| crate::raft::membership::Member {
             role,
             address: crate::traits::PeerAddress {
@@ -247,16 +251,17 @@ mod tests {
     }
 
     #[test]
-    fn founders_agree_on_the_oldest_of_their_formats() {
-        let tell = |formats: &Formats, node, reported| {
+    fn initial_members_agree_on_the_lowest_founding_format() {
+        let announce = |formats: &Formats, node, reported| {
             formats.changed(&[(id(node), reported)].into(), [1, 2].map(id).into_iter())
         };
         let (new, old) = (Formats::founding(2), Formats::default());
         assert_eq!((new.founded_in(), new.in_force()), (2, 1));
-        let both = tell(&tell(&new, 1, pack(2, 2)), 2, pack(2, 2));
+        let both = announce(&announce(&new, 1, pack(2, 2)), 2, pack(2, 2));
         assert_eq!((both.founded_in(), both.in_force()), (2, 2));
-        assert_eq!(tell(&both, 1, FIRST_FORMAT).founded_in(), 2, "a rollback");
-        let [new, old] = [new, old].map(|own| tell(&tell(&own, 1, pack(2, 2)), 2, 2));
+        assert_eq!(announce(&both, 1, FIRST_FORMAT).founded_in(), 2, "a rollback");
+        // Node 2 announces format 2 without a founding format, so both replicas agree that the founding format is unknown.
+        let [new, old] = [new, old].map(|own| announce(&announce(&own, 1, pack(2, 2)), 2, 2));
         assert_eq!((new.founded_in(), &new), (0, &old));
     }
 }

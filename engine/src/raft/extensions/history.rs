@@ -1,18 +1,21 @@
 //! How a replica checks a peer's history before it follows that peer or votes for it.
 //!
-//! A group that was bootstrapped twice, or restored from old disks, has two histories that reuse indexes and terms. Raft's log
-//! matching cannot distinguish them. Each leader therefore draws a random **mark** for its term, and a log's marks are its
-//! **lineage**. Replicas compare **summaries**, which have the lineage and the last committed entry ([`super::lineage`]).
+//! A group that was bootstrapped twice, or restored from old disks, can have two logs with different entries at the same index and
+//! term. These are two **histories**, and Raft's log matching cannot distinguish them.
+//!
+//! Each leader therefore draws a random number for its term, the **mark**. A replica stores the marks of its log as a list, the
+//! **lineage**. To check a peer, it requests the peer's **summary**, which holds the lineage and the last committed entry. It then
+//! compares that with its own ([`super::lineage`]). A peer with another history is a **rival**, and is ignored
+//! ([`super::conflict`]).
 //!
 //! - A new leader sends its summary ahead of its first append. The follower compares it, follows, and stores the lineage.
 //! - A follower defers the messages of an unchecked leader, and sends `HistoryRequest`. It handles them if the check passes.
 //!   The response also has the last index that the follower has acknowledged, which reveals a rollback of the follower's disk.
-//! - A voter checks a candidate whose [incarnation](super::incarnation) (the id of its data directory) is not recorded. It also
-//!   checks a candidate whose last entry is from a term that the voter has reached, but from which the voter has no entry.
+//! - A voter checks a candidate whose [incarnation](super::incarnation) (the id of its data directory) is not recorded.
+//! - A voter also checks a candidate whose last entry is from a term that the voter has seen, but has no entries from.
 //! - Responses need no check, because their senders have checked this replica.
 //!
-//! A check is valid for one term and one connection. A peer with another history is a **rival**, and is ignored
-//! ([`super::conflict`]).
+//! A check is valid for one term and one connection.
 
 use std::sync::Arc;
 
@@ -40,7 +43,7 @@ pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
     /// The leader's lineage, while the log still ends with entries that the leader will replace.
     next_lineage: Option<Box<Lineage>>,
-    /// Whether the stored lineage or barrier is out of date.
+    /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
     pub(in crate::raft) is_unsaved: bool,
     /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
     random: u64,
@@ -53,17 +56,17 @@ pub(in crate::raft) struct History {
     export: Export,
 }
 
-/// The state of the export, which saves the replica's state to a file when a peer's history can no longer be checked.
+/// The progress of an export, which is a backup of the replica's state in a file.
 ///
-/// The replica ignores a peer that has [dropped the necessary marks](HistorySummary::has_dropped_marks_to_check) until the export
-/// is done. Otherwise:
+/// A lineage keeps a limited number of marks, so a peer may have [dropped](HistorySummary::has_dropped_marks_to_check) those that
+/// the check needs. The replica ignores such a peer until its node has exported its state. Otherwise:
 ///
 /// 1. All nodes run on earlier copies of their disks, under many successive leaders.
 /// 2. The original disks return one at a time.
 /// 3. No mark shows that the histories differ, so a snapshot overwrites each original.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Export {
-    /// The code that drives the core writes no exports.
+    /// The caller of the Raft core has not enabled exports.
     Disabled,
     /// No peer requires an export.
     Unneeded,
@@ -93,7 +96,7 @@ impl History {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
             next_lineage: None,
             is_unsaved: false,
-            // The top bit is set, so that the nonce cannot equal a real log index. A released message carries it in that field.
+            // The nonce is sent in a message field that normally holds a log index. The top bit distinguishes it from a real index.
             random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
@@ -147,7 +150,8 @@ fn is_from_candidate(rpc: &Rpc) -> bool {
 }
 
 impl Group {
-    /// Returns the membership as the log stores it: with the lineage, and with a joining witness's [barrier](super::barrier).
+    /// Returns the membership as the log stores it, with a summary attached. The summary holds the lineage. For a joining witness,
+    /// its `commit` field holds the [barrier](super::barrier), which is the entry that the witness must reach before it votes.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (term, index) = self.barrier_to_store().unwrap_or_default();
@@ -162,7 +166,7 @@ impl Group {
         membership.with_history_summary(summary)
     }
 
-    /// Returns whether the replica's description must be stored with the next write, and clears that flag.
+    /// Returns whether the replica's stored metadata (its description) must be rewritten, and clears that flag.
     pub(crate) fn take_description_changed(&mut self) -> bool {
         std::mem::take(&mut self.history.is_unsaved)
     }
@@ -180,6 +184,7 @@ impl Group {
             previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
+        // The new lineage has the stored marks that describe this log, followed by the new mark.
         let own_lineage = self.history.lineage.within(&self.log);
         self.history.pending = None;
         self.announce_lineage(own_lineage.continued(mark, self.log.commit()));
@@ -218,7 +223,8 @@ impl Group {
         self.history.export = Export::Done;
     }
 
-    /// Passes a message on to the rules of Raft, if its sender has this replica's history.
+    /// Handles the messages of the history check. Passes any other message on to Raft once its sender is known to have this
+    /// replica's history.
     pub(in crate::raft) fn check_history(&mut self, sender: Sender, rpc: Rpc) {
         match rpc {
             Rpc::HistoryRequest { nonce } => self.on_history_request(sender, nonce),
@@ -235,7 +241,7 @@ impl Group {
     /// Whether the message must wait until the sender's history has been checked.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_lost() {
-            return false; // A quarantined replica neither follows nor votes.
+            return false; // A replica that may have lost data (is quarantined) neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.is_verified_leader(sender);
@@ -245,10 +251,11 @@ impl Group {
         };
         let is_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
-        // This replica may have refused to follow that term's leader, so it checks the candidate. Otherwise:
-        // 1. It elects a candidate that lacks its committed entries.
-        // 2. It refuses to follow, so that leader steps down.
-        // 3. The leader's empty entry wins it the next election too.
+        // The replica has seen the term of the candidate's last entry, but has no entry from it. It may have refused that term's
+        // leader as a rival, so it checks the candidate. Otherwise:
+        // 1. The replica elects a candidate that lacks its committed entries.
+        // 2. The replica refuses to follow the new leader, which steps down.
+        // 3. That node's log now ends with an entry of a newer term, so it wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
         (!is_recorded || has_skipped_term)
@@ -296,7 +303,7 @@ impl Group {
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
-    /// Responds to a `HistoryRequest`. A sender that the group does not count gets the summary in a removal notice.
+    /// Responds to a `HistoryRequest`. If the sender's incarnation is not a member, it gets the summary in a removal notice.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
@@ -327,7 +334,8 @@ impl Group {
     pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
-            // A joining replica has only its caller's membership. A copy without voters and incarnations cannot prove a removal.
+            // A joining replica has only the membership from the join call, which may be outdated. It reports all members as
+            // learners without incarnations, so that no peer takes the report as proof of its own removal.
             let mut members = membership.members.clone();
             for member in members.values_mut() {
                 member.role = MemberRole::Learner;
@@ -341,7 +349,7 @@ impl Group {
         }
     }
 
-    /// Returns this replica's side of a comparison.
+    /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer.
     fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
         // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
         let reported = self
@@ -385,6 +393,7 @@ impl Group {
         // A leader of an older term has been deposed, so its uncommitted entries are no evidence.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
+        // While two rivals have no leader, the log that would win an election counts as a leader's, with its uncommitted entries.
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
             let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
             self.relation(&own, sender, &reported, &theirs)
@@ -392,16 +401,20 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let mut deferred = self.take_deferred(sender);
-        // A replica that a quorum recovery has excluded stays in the membership until its removal, but the leader sends it nothing.
+        // A quorum recovery leaves an excluded replica in the membership until its removal, but the leader sends it nothing. This
+        // replica is therefore an active member of the peer's history only if the peer has also sent it a leader's message, or is
+        // already a rival.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
         let is_member = is_from_rival_or_leader && reported.counts(self.node, self.incarnation);
         match relation {
+            // A known rival stays one while its summary still contradicts this replica's.
             Relation::Same if self.is_still_contradicting(sender, &theirs) => {
                 self.on_rival(sender, reported);
             }
             Relation::Same => {
                 self.remove_rival(sender.node);
+                // A log that lacks an entry which this replica has acknowledged was rolled back. The replica is quarantined.
                 if self.lacks_acknowledged(sender.term, &theirs) {
                     self.history.is_unsaved = true;
                     return self.on_rollback(&reported);
@@ -412,6 +425,8 @@ impl Group {
                     self.history.export = Export::Needed;
                     return;
                 }
+                // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
+                // provably has all of this replica's committed entries.
                 let coverage = if theirs.covers(&own) {
                     Coverage::Proven
                 } else {
@@ -429,6 +444,7 @@ impl Group {
                 self.handle_deferred(deferred);
             }
             Relation::Unproven => self.on_unproven(sender, deferred),
+            // `Branch`: the histories have diverged after a common start. `Foreign`: the group was bootstrapped twice.
             Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
@@ -443,10 +459,10 @@ impl Group {
         }
     }
 
-    /// Handles a peer with a different first entry and no committed one. Its disk may have been wiped.
+    /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
     ///
-    /// Only vote requests with a shorter log are handled, and refused. This replica would otherwise not learn that candidate's
-    /// term, and each of its own campaigns could be a term behind.
+    /// Its deferred messages are dropped, except for vote requests with a shorter log, which Raft refuses. Those requests give this
+    /// replica the candidate's term. Without them, each of the replica's own campaigns could be a term behind.
     fn on_unproven(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -462,8 +478,9 @@ impl Group {
 
     /// Whether the histories differ because a [quorum recovery](super::recovery) has excluded one of the two replicas.
     ///
-    /// An operator has chosen between them then, so there is no conflict. The terms in the logs decide, because an excluded replica
-    /// can learn the survivors' current term. `is_member` says whether the peer's history replicates to this node.
+    /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
+    /// so a log's last term shows how many it has seen. The current term does not, because an excluded replica can learn the
+    /// survivors' term. `is_member` says whether this node is an active member of the peer's history.
     fn is_recovery_between(&self, peer: &HistorySummary, is_member: bool) -> bool {
         let (own, theirs) = (
             recovery_count(self.log.last_term()),
@@ -546,6 +563,7 @@ impl Group {
         }
         self.history.next_lineage = None;
         let own = &self.history.lineage;
+        // `founding` is the random number of the leader that wrote entry 1. A replica with committed entries keeps its own.
         let lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
@@ -560,10 +578,10 @@ impl Group {
             }
             lineage
         };
-        // The replica keeps its own marks for as long as it has their entries. Otherwise:
+        // If the log ends with entries that the leader will replace, the replica keeps its own marks until then. Otherwise:
         // 1. It drops the marks of its uncommitted entries, and the leader fails before it replaces them.
         // 2. The replica is elected, and commits those entries without marks.
-        // 3. A replica of another branch finds no contradiction, and a snapshot overwrites it.
+        // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
         if lineage.rules_out(self.log.last(), self.log.last_term()) {
             self.history.next_lineage = Some(Box::new(lineage));
         } else {

@@ -12,21 +12,22 @@
 //!
 //! A lagging replica may still have a node's old incarnation on record after the new one has joined. Two exceptions cover that:
 //!
-//! - A replica follows the new incarnation if it leads in a later term than the one in which the old one was recorded, and has the
-//!   same [history](super::history).
-//! - A candidate's configuration overrides the voter's if it is newer. Configurations are committed in one order, so the candidate
-//!   has the more recent record of both nodes.
+//! - The replica follows the new incarnation as leader, if the leader's term is later than that of the replica's membership. Both
+//!   must also have the same [history](super::history), which means that their logs have not diverged.
+//! - A voter ignores its own record if the candidate has applied a newer configuration. Configurations are committed in one order,
+//!   so the candidate then has the more recent record of both nodes.
 //!
 //! The protection has a known gap. A replica that has not applied the record yet accepts a wiped node as the original member.
 //! `docs/internals/membership.md` lists the cases.
 //!
-//! A heartbeat's commit index may be based on the acknowledgements of an earlier incarnation. Until a replica has applied the
-//! record of its own incarnation, it therefore commits only as far as an append of the current term has matched its log
-//! (`Group::heartbeat_commit_limit`).
+//! A heartbeat's commit index may be based on the acknowledgements of an earlier incarnation. A replica therefore does not trust
+//! that index until it has applied the record of its own incarnation. Until then, it commits only entries that an append of the
+//! current term has confirmed (`Group::heartbeat_commit_limit`).
 //!
 //! # Uncounted replicas
 //!
-//! A replica is **uncounted** if its group has recorded another incarnation of its node. It recovers without an operator:
+//! A replica is **uncounted** if its group has recorded another incarnation of its node, so its votes and acknowledgements do not
+//! count. It recovers without an operator:
 //!
 //! 1. The replica sends a member a message, such as a vote request, a response, a heartbeat, `Join` or `MembershipRequest`.
 //! 2. The member responds with a `RemovalNotice`, whose membership has the other incarnation.
@@ -93,8 +94,8 @@ impl Group {
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
-            // A barrier request only asks for a committed index, and counts towards no quorum. It must pass, because a quarantined
-            // sender accepts no removal notice before it has that index.
+            // This request only asks for a committed index (the barrier), and counts towards no quorum. It must pass: a sender that
+            // may have lost data (a quarantined replica) accepts no removal notice before it has that index.
             Rpc::BarrierRequest { .. } => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
@@ -143,6 +144,8 @@ impl Group {
             rpc,
             Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
+        // An accepted message also gets a removal notice if it is sent periodically. An uncounted sender thus learns of its state
+        // even if all its messages are accepted.
         if is_other_incarnation && (is_periodic || !skips_incarnation_check) {
             self.send_report(from, Rpc::RemovalNotice);
         }
@@ -150,7 +153,7 @@ impl Group {
             return true;
         }
         let known = self.incarnation_of(from);
-        // Only a response shows that the sender follows this history.
+        // Only a response shows that the sender has accepted this leader's history, so only a response is noted.
         if let Role::Leader(leader) = &mut self.role
             && known.is_none()
             && matches!(
@@ -203,11 +206,12 @@ impl Group {
         self.incarnation == 0 || members.all(|id| known.contains_key(id))
     }
 
-    /// Returns the change with this leader's incarnation, if it adds a member and that incarnation is not recorded yet. Otherwise:
+    /// Returns a copy of the change that also records this leader's incarnation, if the change adds a member and that incarnation
+    /// is not recorded yet. Otherwise:
     ///
-    /// 1. A group with one initial member grows within its first tick.
-    /// 2. That member is restored from an earlier copy of its disk.
-    /// 3. The other members have no record of it, so it does not defer to them, and leads alone again.
+    /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
+    /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
+    /// 3. The other members have no record of its incarnation, so it does not yield to them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let is_new = |it: &Change| !self.configuration.contains(it.node());
         let mut change = change.clone();
@@ -276,7 +280,7 @@ impl Group {
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Membership {
-    /// Whether this incarnation of `node` is a member.
+    /// Whether this incarnation of `node` is a member: the node is listed, and no other incarnation of it is recorded.
     pub(in crate::raft) fn counts(&self, node: NodeId, incarnation: u64) -> bool {
         self.addresses().any(|(id, _)| id == node) && !self.has_other_incarnation(node, incarnation)
     }
@@ -297,15 +301,16 @@ impl Group {
             .then_some(reported)
     }
 
-    /// Returns the role and address with which an uncounted replica rejoins, once it may be deleted.
+    /// Returns the role and address with which an uncounted replica rejoins, or `None` if the replica must not be deleted yet.
     ///
-    /// A replica with data waits for the notices of a quorum, because a single member may lack that data.
+    /// A replica that has data, or is quarantined (`is_lost`), waits for the notices of a quorum. One member may lack that data.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.uncounted_in()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
         if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
+        // A replica that is already joining keeps the role and address that it has requested.
         if let Some(requested) = self.wished_place().filter(|_| self.is_joining()) {
             return Some(requested);
         }
@@ -313,12 +318,13 @@ impl Group {
         let Some(own_record) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // The replica was bootstrapped again. A repetition of the original call may have an old address. A different call has the
-        // current one.
+        // The wiped node was bootstrapped again. If that call repeated the group's initial members (its founders), it may have an
+        // outdated address, and the group's record is used. A call with other members has the node's current address.
         if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
             member.address = own_record.address.clone();
         }
-        // A learner announces its command format before its promotion. One that has not done so has lost its disk while joining.
+        // A joining voter is a learner at first, and announces its command format before it is promoted. A learner without that
+        // announcement has therefore lost its disk while joining, and still needs the promotion.
         let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
         if missed_promotion && own_record.role == MemberRole::Voter {
@@ -327,9 +333,10 @@ impl Group {
         Some(member)
     }
 
-    /// Whether a non-member's membership shows that an earlier incarnation of this node got the same bootstrap call.
+    /// Whether `reported` shows that this empty replica is a wiped initial member: the group has the same initial members, and has
+    /// recorded another incarnation of this node.
     ///
-    /// All other initial members may have been replaced since, so this replica may know no current member.
+    /// Such a report is accepted even from an unknown node, because all other initial members may have been replaced since.
     pub(in crate::raft) fn shows_bootstrap_before_wipe(&self, reported: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
@@ -344,7 +351,8 @@ impl Group {
         }
     }
 
-    /// Counts a tick, and returns whether an uncounted or unrecorded replica must send membership requests now.
+    /// Counts a tick, and returns whether the replica must ask its peers for their membership now. It asks periodically while it is
+    /// uncounted, or while its incarnation is not recorded.
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {

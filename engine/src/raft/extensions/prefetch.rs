@@ -1,7 +1,7 @@
-//! CPU cache prefetching for the memory that a replica's next step uses. See [`crate::prefetch`].
+//! Prefetches a replica's state into the CPU cache before the replica is run. See [`crate::prefetch`].
 //!
-//! A pointer can be followed without a stall only when it is in the cache itself, so each level of indirection has its own
-//! function.
+//! Reading a pointer stalls unless the pointer itself is cached. Prefetching therefore has two steps: the first loads the
+//! structures that hold the pointers which the second follows.
 
 use crate::prefetch;
 use crate::raft::{Group, Role};
