@@ -179,7 +179,7 @@ struct Inner<M: StateMachine> {
     /// The number of shards whose log writes or apply stage are stalled.
     stalled_shards: AtomicU32,
     /// When a log write was last observed to be slow.
-    slow_at: Mutex<Option<std::time::Instant>>,
+    last_slow_write_at: Mutex<Option<std::time::Instant>>,
     stopping: AtomicBool,
 }
 
@@ -234,7 +234,7 @@ impl<M: StateMachine> Host<M> {
                 .filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread),
             is_drained: Mutex::new(false),
             stalled_shards: AtomicU32::new(0),
-            slow_at: Mutex::default(),
+            last_slow_write_at: Mutex::default(),
             stopping: AtomicBool::new(false),
             config,
             parts,

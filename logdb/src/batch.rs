@@ -35,23 +35,23 @@ pub(crate) struct PendingBatch {
 
 /// The emptied vectors of a written batch. The next batch reuses their allocations.
 #[derive(Debug, Default)]
-pub(crate) struct Lists {
+pub(crate) struct SpareVectors {
     items: Vec<u8>,
     acks: Vec<(u32, u64)>,
 }
 
 impl PendingBatch {
-    /// Creates an empty batch that reuses the allocations of `buffer` and `lists`.
-    pub(crate) fn new(sequence: u64, mut buffer: PageBuffer, lists: Lists) -> Self {
+    /// Creates an empty batch that reuses the allocations of `buffer` and `vectors`.
+    pub(crate) fn new(sequence: u64, mut buffer: PageBuffer, vectors: SpareVectors) -> Self {
         buffer.clear();
         buffer.resize(HEADER_BYTES);
         Self {
             sequence,
             buffer,
-            items: lists.items,
+            items: vectors.items,
             item_count: 0,
             moved_bytes: 0,
-            acks: lists.acks,
+            acks: vectors.acks,
             appends: 0,
             entries: 0,
             is_closed: false,
@@ -59,10 +59,10 @@ impl PendingBatch {
     }
 
     /// Consumes the batch, and returns its emptied vectors for reuse.
-    pub(crate) fn into_lists(mut self) -> Lists {
+    pub(crate) fn into_spare_vectors(mut self) -> SpareVectors {
         self.items.clear();
         self.acks.clear();
-        Lists {
+        SpareVectors {
             items: self.items,
             acks: self.acks,
         }

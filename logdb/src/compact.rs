@@ -209,14 +209,14 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // `is_early` means that some entries' space is already free, but their group's log compaction is not durable yet.
-            if retired.is_empty() && !state.index.reclaiming.is_early {
+            // `awaits_durability` means that some entries' space is already free, but their group's log compaction is not durable yet.
+            if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }
             let (first, durable) = (state.table.first_sequence(), state.durable);
             let reclaimed = state.index.reclaiming.take_before(first, durable);
             // A later turn reports that space, once the log compaction is durable.
-            state.is_compaction_due |= state.index.reclaiming.is_early;
+            state.is_compaction_due |= state.index.reclaiming.awaits_durability;
             reclaimed
         };
         let observer = self.shared.observer.lock().clone();

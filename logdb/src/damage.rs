@@ -77,7 +77,10 @@ pub(crate) struct Findings {
 }
 
 impl<'a> Walk<'a> {
-    pub(crate) fn new(scanner: &'a Scanner<'a>, earlier_repairs: &'a Repairs) -> Result<Self, Error> {
+    pub(crate) fn new(
+        scanner: &'a Scanner<'a>,
+        earlier_repairs: &'a Repairs,
+    ) -> Result<Self, Error> {
         let all = scanner.segment_ids()?;
         let mut headers = Vec::new();
         for &id in &all {
@@ -86,7 +89,10 @@ impl<'a> Walk<'a> {
             reader.check_read()?;
         }
         let oldest = headers.iter().map(|seen| seen.header.oldest);
-        let oldest = oldest.max().unwrap_or_default().max(earlier_repairs.oldest());
+        let oldest = oldest
+            .max()
+            .unwrap_or_default()
+            .max(earlier_repairs.oldest());
         let ids: Vec<_> = all.into_iter().filter(|id| *id >= oldest).collect();
         for (id, expected) in ids.iter().zip(oldest.0.max(1)..) {
             if id.0 != expected && !headers.is_empty() {
@@ -95,7 +101,10 @@ impl<'a> Walk<'a> {
             }
         }
         let durable_through = headers.iter().map(|seen| seen.header.synced_through);
-        let durable_through = durable_through.max().unwrap_or(0).max(earlier_repairs.through());
+        let durable_through = durable_through
+            .max()
+            .unwrap_or(0)
+            .max(earlier_repairs.through());
         headers.retain(|seen| seen.segment >= oldest);
         Ok(Self {
             scanner,
@@ -241,8 +250,9 @@ impl<'a> Walk<'a> {
                 // Only some blocks of entries in this batch are corrupt.
                 (true, true) => {
                     let mut offsets = damage.blocks.clone();
-                    if let Some(Loss::Blocks { offsets: known_offsets }) =
-                        self.earlier_repairs.loss_at(segment, offset)
+                    if let Some(Loss::Blocks {
+                        offsets: known_offsets,
+                    }) = self.earlier_repairs.loss_at(segment, offset)
                     {
                         offsets.extend(known_offsets);
                     }

@@ -75,7 +75,8 @@ impl IdentityFile {
     }
 
     fn is_intact(&self) -> bool {
-        self.checksum.is_none_or(|checksum| checksum == self.compute_checksum())
+        self.checksum
+            .is_none_or(|checksum| checksum == self.compute_checksum())
     }
 }
 

@@ -65,7 +65,7 @@ pub(crate) trait Turns {
     /// Makes the oldest pending batch durable.
     fn turn(&mut self) -> Turn;
     /// Writes an empty batch that proves the durability of the newest one.
-    fn prove(&mut self);
+    fn on_idle(&mut self);
     /// Completes a clean shutdown.
     fn finish(&mut self);
 }
@@ -177,7 +177,7 @@ impl<D: WriteQueue> Handoff<D> {
                 (queue.is_closing(), is_idle)
             };
             if is_idle {
-                lock(writer).prove();
+                lock(writer).on_idle();
             }
             let turn = {
                 let mut writer = lock(writer);

@@ -147,7 +147,8 @@ impl Group {
     /// Returns whether all of the group's live items were written after batch `sequence`, so that none depends on that batch.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
         let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
-        let has_no_older_compaction = is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
+        let has_no_older_compaction =
+            is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
         let has_newer_state = is_newer(self.meta_at) && is_newer(self.hard_state_at);
         let mut spans = self.spans.iter();
         has_newer_state && has_no_older_compaction && spans.all(|s| s.at.sequence > sequence)

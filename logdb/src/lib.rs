@@ -545,7 +545,7 @@ impl Log for LogDb {
         self.shared.state.put(|state| {
             state.check_open()?;
             state.append(&batch, packed, batch_bytes);
-            self.shared.check_queue(state); // updates `is_behind`, which makes `room` report a busy log
+            self.shared.update_is_behind(state); // updates `is_behind`, which makes `room` report a busy log
             Ok(())
         })
     }

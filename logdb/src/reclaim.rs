@@ -29,7 +29,7 @@ struct PendingCompaction {
 pub(crate) struct Reclaiming {
     groups: BTreeMap<GroupId, VecDeque<PendingCompaction>>,
     /// Whether a compaction's space is free, and its report waits only for durability. The caller must then check again later.
-    pub(crate) is_early: bool,
+    pub(crate) awaits_durability: bool,
 }
 
 impl Reclaiming {
@@ -58,17 +58,17 @@ impl Reclaiming {
     /// batch that has not been freed, and `durable` is the newest durable batch.
     pub(crate) fn take_before(&mut self, first: u64, durable: u64) -> Vec<(GroupId, Index)> {
         let mut reclaimed = Vec::new();
-        let mut is_early = false;
+        let mut awaits_durability = false;
         self.groups.retain(|&group, waiting| {
             let is_due = |w: &&PendingCompaction| w.batch < first && w.superseded_by <= durable;
             let due_count = waiting.iter().take_while(is_due).count();
-            is_early |= waiting.get(due_count).is_some_and(|w| w.batch < first);
+            awaits_durability |= waiting.get(due_count).is_some_and(|w| w.batch < first);
             if let Some(newest) = waiting.drain(..due_count).next_back() {
                 reclaimed.push((group, newest.last));
             }
             !waiting.is_empty()
         });
-        self.is_early = is_early;
+        self.awaits_durability = awaits_durability;
         reclaimed
     }
 }
@@ -107,8 +107,8 @@ mod tests {
         reclaiming.add(GROUP, Index(26), 10, 19);
         reclaiming.add(GROUP, Index(27), 11, 24);
         assert_eq!(reclaiming.take_before(16, 23), [(GROUP, Index(26))]);
-        assert!(reclaiming.is_early);
+        assert!(reclaiming.awaits_durability);
         assert_eq!(reclaiming.take_before(16, 24), [(GROUP, Index(27))]);
-        assert!(!reclaiming.is_early);
+        assert!(!reclaiming.awaits_durability);
     }
 }

@@ -146,8 +146,8 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
-        // `alone` tracks the volume's free space for this directory only.
-        let claims = SpaceClaims::alone(Arc::clone(&disk), limits.reserve_bytes);
+        // `without_store` tracks the volume's free space for this directory only.
+        let claims = SpaceClaims::without_store(Arc::clone(&disk), limits.reserve_bytes);
         Self::open_in(claims, disk, incarnation, limits)
     }
 
@@ -160,7 +160,7 @@ impl SnapshotDir {
         account: Arc<Account>,
         state_bytes: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
     ) -> Result<Arc<Self>, Error> {
-        let claims = SpaceClaims::beside_store(account, Box::new(state_bytes));
+        let claims = SpaceClaims::with_store(account, Box::new(state_bytes));
         let disk = Arc::new(FsDisk::new(dir, Access::ReadWrite));
         Self::open_in(claims, disk, incarnation, Limits::default())
     }

@@ -13,7 +13,7 @@ use multiraft_engine::block::Block;
 use multiraft_engine::traits::{GroupWrite, LogError, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, Index as LogIndex};
 
-use crate::batch::{Lists, PendingBatch};
+use crate::batch::{PendingBatch, SpareVectors};
 use crate::cache::BatchCache;
 use crate::disk::DiskFile;
 use crate::format::{BlockItem, Item};
@@ -74,7 +74,7 @@ pub(crate) struct State {
     /// The batch in flight, and the most recently written ones.
     pub(crate) cache: BatchCache,
     /// The emptied vectors of a written batch, whose allocations the next batch reuses.
-    pub(crate) spare_lists: Lists,
+    pub(crate) spare_vectors: SpareVectors,
 }
 
 impl State {
@@ -96,7 +96,7 @@ impl State {
             is_compaction_due: false,
             closing: false,
             cache: BatchCache::default(),
-            spare_lists: Lists::default(),
+            spare_vectors: SpareVectors::default(),
         }
     }
 
@@ -161,7 +161,7 @@ impl State {
             let batch = PendingBatch::new(
                 self.next_sequence,
                 buffer,
-                std::mem::take(&mut self.spare_lists),
+                std::mem::take(&mut self.spare_vectors),
             );
             self.pending.push_back(batch);
             self.next_sequence += 1;

@@ -21,7 +21,7 @@ use multiraft_engine::traits::{LogError, LogObserver};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::batch::{Lists, PendingBatch};
+use crate::batch::{PendingBatch, SpareVectors};
 use crate::format::Generation;
 use crate::handoff::{Handoff, Turn, Turns};
 use crate::index_file::{Ending, IndexFile};
@@ -63,7 +63,7 @@ pub(crate) struct Shared {
 impl Shared {
     /// Updates `is_behind`. The caller holds the state's lock. Blocks that compaction moves are not counted, because
     /// the log's own maintenance must not cause appends to be refused.
-    pub(crate) fn check_queue(&self, state: &State) {
+    pub(crate) fn update_is_behind(&self, state: &State) {
         let bytes = state.pending.iter().map(PendingBatch::appended_bytes);
         let bytes: u64 = bytes.sum();
         let is_behind = bytes > QUEUED_BATCHES * self.options.batch_bytes;
@@ -83,7 +83,7 @@ pub struct Writer {
     /// Writes zeroes ahead of the log's end, which makes small batches faster.
     zeroing: Zeroing,
     /// The last batch's vectors, for reuse. The next `commit` returns them to the state, which saves taking the lock once more.
-    spare_lists: Lists,
+    spare_vectors: SpareVectors,
 }
 
 impl Writer {
@@ -95,7 +95,7 @@ impl Writer {
             bytes_until_check: 0,
             index_file,
             zeroing,
-            spare_lists: Lists::default(),
+            spare_vectors: SpareVectors::default(),
         }
     }
 
@@ -163,7 +163,7 @@ impl Writer {
         let (batch, header, bytes, file, offset) = {
             let mut state = self.shared.state.lock();
             let mut batch = state.pending.pop_front().expect("nobody else takes one");
-            state.spare_lists = std::mem::take(&mut self.spare_lists);
+            state.spare_vectors = std::mem::take(&mut self.spare_vectors);
             let oldest = state.table.oldest_needed(state.durable);
             let active = state.table.active();
             let header = batch.header(state.durable, oldest, active.file_bytes);
@@ -206,7 +206,7 @@ impl Writer {
             self.bytes_until_check - padded_bytes
         };
         self.on_written(&batch, header.oldest, padded_bytes, is_space_check_due);
-        self.spare_lists = batch.into_lists();
+        self.spare_vectors = batch.into_spare_vectors();
         if is_space_check_due {
             self.shared.reserve.refresh_space();
         }
@@ -242,7 +242,13 @@ impl Writer {
     }
 
     /// Records that a batch is durable, and notifies its waiters. `oldest` is the oldest needed segment according to its header.
-    fn on_written(&self, batch: &PendingBatch, oldest: SegmentId, bytes: u64, is_space_check_due: bool) {
+    fn on_written(
+        &self,
+        batch: &PendingBatch,
+        oldest: SegmentId,
+        bytes: u64,
+        is_space_check_due: bool,
+    ) {
         let is_compaction_due = {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
@@ -250,7 +256,7 @@ impl Writer {
             // A segment may be freed only after two durable headers have declared it unneeded, so the last two values are kept.
             state.oldest_confirmed = std::mem::replace(&mut state.oldest_published, oldest);
             state.is_tail_unproven = batch.has_items();
-            self.shared.check_queue(&state);
+            self.shared.update_is_behind(&state);
             state
                 .cache
                 .shrink(self.shared.options.cache_bytes, batch.sequence);
@@ -297,11 +303,11 @@ impl Turns for Writer {
     }
 
     /// Runs when the log has become idle: proves that the last batch is durable, and frees unused memory.
-    fn prove(&mut self) {
+    fn on_idle(&mut self) {
         self.prove_tail();
         let state = &mut *self.shared.state.lock();
         state.cache.release(state.durable);
-        (state.spare_lists, self.spare_lists) = Default::default();
+        (state.spare_vectors, self.spare_vectors) = Default::default();
     }
 
     fn finish(&mut self) {

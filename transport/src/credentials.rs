@@ -107,8 +107,9 @@ impl Credentials {
                     PeerCheck::Host(host) => host.dialling.clone(),
                     PeerCheck::Node | PeerCheck::Nothing => None,
                 };
-                let build =
-                    move |files: &CertificateFiles, found| build_ends(files, found, &own_uris, &check);
+                let build = move |files: &CertificateFiles, found| {
+                    build_ends(files, found, &own_uris, &check)
+                };
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;

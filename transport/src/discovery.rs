@@ -55,7 +55,8 @@ struct Visit {
 /// Visits addresses until each node in the address book has been reached. `seeds` are further addresses to try.
 pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
     let (book, own) = (&common.admission.book, common.config.node);
-    let mut unreached: BTreeSet<NodeId> = book.all().into_keys().filter(|node| *node != own).collect();
+    let mut unreached: BTreeSet<NodeId> =
+        book.all().into_keys().filter(|node| *node != own).collect();
     seeds.extend(book.best(own)); // a peer may have this node's former address
     let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
     let (mut due, mut interval) = (Instant::now(), RETRY_INTERVALS[0]);

@@ -225,7 +225,11 @@ impl Link {
         state.has_dial_task |= starts_task;
         drop(state);
         self.changed.notify_waiters();
-        if starts_task { Seek::Begin } else { Seek::Nothing }
+        if starts_task {
+            Seek::Begin
+        } else {
+            Seek::Nothing
+        }
     }
 
     /// Whether the peer is known only from an introduction.
@@ -674,7 +678,11 @@ mod tests {
         let newer = link.connect(Reached::Told(at(1)), peer(u16::MAX));
         link.disconnect(older, &Error::Closed);
         send(&link, 2);
-        assert_eq!(take_due_count(&link, older), None, "it takes nothing any more");
+        assert_eq!(
+            take_due_count(&link, older),
+            None,
+            "it takes nothing any more"
+        );
         assert_eq!(take_due_count(&link, newer), Some(1));
         link.disconnect(newer, &Error::Closed);
         assert_eq!(take_due_count(&link, newer), None);

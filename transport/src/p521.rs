@@ -18,8 +18,11 @@ use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureSchem
 
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 /// The P-521 verification algorithms. [`SCHEME`] uses the first one, but a CA may sign a certificate with any of them.
-static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] =
-    [&P521Verifier::Sha512, &P521Verifier::Sha384, &P521Verifier::Sha256];
+static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] = [
+    &P521Verifier::Sha512,
+    &P521Verifier::Sha384,
+    &P521Verifier::Sha256,
+];
 
 /// The `ring` provider with P-521 added.
 #[expect(

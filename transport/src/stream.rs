@@ -85,7 +85,8 @@ impl Stream {
             .map_or(tls_config.connector, |own| own.current().connector);
         let stream = connector.connect(name, stream).await?;
         let stream = Self::tls(stream.into(), remote, &tls_config.check);
-        tls_config.check
+        tls_config
+            .check
             .check_dialled(&stream.chain, socket::certified_name(&address.host))?;
         Ok(stream)
     }
@@ -100,7 +101,10 @@ impl Stream {
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let stream = tls_config.acceptor.accept(stream).await?;
         let stream = Self::tls(stream.into(), remote, &tls_config.check);
-        tls_config.check.check_accepted(&stream.chain, remote).await?;
+        tls_config
+            .check
+            .check_accepted(&stream.chain, remote)
+            .await?;
         Ok(stream)
     }
 

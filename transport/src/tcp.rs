@@ -429,8 +429,9 @@ impl Shared {
         evicted: impl Future<Output = ()>,
     ) {
         let connected_process_id = |node| self.links.get(node)?.process();
-        let responding =
-            Box::pin(async { handshake::respond(hello.await?, &self.common, connected_process_id).await });
+        let responding = Box::pin(async {
+            handshake::respond(hello.await?, &self.common, connected_process_id).await
+        });
         let responding = tokio::time::timeout(self.common.config.handshake_timeout, responding);
         let outcome = tokio::select! {
             result = responding => result.unwrap_or(Err(Error::Silent)),

@@ -105,7 +105,12 @@ pub(crate) fn stream_pair() -> (DuplexStream, DuplexStream) {
 }
 
 /// Copies bytes in both directions until either side closes.
-pub(crate) async fn relay(common: &Common, peer: NodeId, connection: Stream, relay_end: DuplexStream) {
+pub(crate) async fn relay(
+    common: &Common,
+    peer: NodeId,
+    connection: Stream,
+    relay_end: DuplexStream,
+) {
     let Stream {
         mut reader,
         mut writer,

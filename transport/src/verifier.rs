@@ -226,7 +226,9 @@ impl ClientCertVerifier for ClientVerifier {
                 .verify_client_cert(leaf, intermediates, now)
                 .map(drop)
         };
-        if let Some(leaf) = Normalised::run_standard_verifier(standard, leaf, intermediates, &self.authorities)? {
+        if let Some(leaf) =
+            Normalised::run_standard_verifier(standard, leaf, intermediates, &self.authorities)?
+        {
             let usage = KeyUsage::client_auth();
             leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
         }
@@ -308,7 +310,9 @@ impl ServerCertVerifier for ServerVerifier {
         let (roots, all) = (&authorities.roots, algorithms().all);
         let standard =
             || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
-        if let Some(leaf) = Normalised::run_standard_verifier(standard, leaf, intermediates, authorities)? {
+        if let Some(leaf) =
+            Normalised::run_standard_verifier(standard, leaf, intermediates, authorities)?
+        {
             leaf.verify(
                 intermediates,
                 authorities,
@@ -405,7 +409,9 @@ impl Normalised {
         now: UnixTime,
     ) -> Result<(), TlsError> {
         let all = algorithms().all.iter();
-        let all: Vec<_> = all.map(|standard| OriginalBytesAlgorithm(*standard, self)).collect();
+        let all: Vec<_> = all
+            .map(|standard| OriginalBytesAlgorithm(*standard, self))
+            .collect();
         let all: Vec<&dyn SignatureVerificationAlgorithm> =
             all.iter().map(|one| one as _).collect();
         let lists: Vec<_> = lists.iter().collect();

@@ -127,11 +127,18 @@ mod tests {
             addresses.map(|address| address.host).collect()
         };
         assert_eq!(entries.set(GroupId(1), vec![peer_at(2, "b")]), [two]);
-        assert_eq!(entries.set(GroupId(1), vec![peer_at(2, "b")]), [], "no news");
+        assert_eq!(
+            entries.set(GroupId(1), vec![peer_at(2, "b")]),
+            [],
+            "no news"
+        );
         assert_eq!(entries.set(GroupId(2), vec![peer_at(2, "b")]), [], "known");
         assert_eq!(entries.set(GroupId(3), vec![peer_at(2, "a")]), [two]);
         assert_eq!(hosts(&entries), ["b", "a"]);
-        assert_eq!(entries.set(GroupId(1), vec![peer_at(3, "c")]), [peer_at(3, "c").0]);
+        assert_eq!(
+            entries.set(GroupId(1), vec![peer_at(3, "c")]),
+            [peer_at(3, "c").0]
+        );
         assert_eq!(entries.set(GroupId(2), Vec::new()), [two]);
         assert_eq!(hosts(&entries), ["a"]);
         assert_eq!(entries.set(GroupId(3), Vec::new()), [two]);

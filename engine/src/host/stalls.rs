@@ -46,8 +46,8 @@ impl<M: StateMachine> Host<M> {
     /// Whether the disk is slow: a recent log write took at least half the time at which [`Self::is_stuck`] reports a stall.
     #[doc(hidden)]
     pub fn is_slow(&self) -> bool {
-        let slow_at = *self.inner.slow_at.lock();
-        slow_at.is_some_and(|time| time.elapsed() < SLOW_PERIOD)
+        let last_slow_write_at = *self.inner.last_slow_write_at.lock();
+        last_slow_write_at.is_some_and(|time| time.elapsed() < SLOW_PERIOD)
     }
 }
 
@@ -58,7 +58,7 @@ impl<M: StateMachine> Inner<M> {
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));
         let timeout = self.election_timeout().max(MIN_LOG_TIMEOUT);
         if waited >= timeout / SLOW_DIVISOR {
-            *self.slow_at.lock() = Some(Instant::now());
+            *self.last_slow_write_at.lock() = Some(Instant::now());
         }
         stall.remaining_stall_time = if waited >= timeout {
             timeout * STALL_LINGER_TIMEOUTS

@@ -29,7 +29,11 @@ impl WakeUps {
         let mut kept = 0;
         for wake_up in refused {
             if pending.len() < MAX_WAKE_UPS {
-                kept += usize::from(pending.insert((wake_up.group, wake_up.from), wake_up).is_none());
+                kept += usize::from(
+                    pending
+                        .insert((wake_up.group, wake_up.from), wake_up)
+                        .is_none(),
+                );
             }
         }
         kept

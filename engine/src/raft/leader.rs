@@ -200,10 +200,7 @@ impl Group {
         let peers: Vec<NodeId> = peers.collect();
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
-            progress.insert(
-                id,
-                Progress::new(last).in_configuration(self.membership.index),
-            );
+            progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
         }
         let mut leader = Leader {
             peers: progress,

@@ -172,7 +172,7 @@ impl Progress {
     }
 
     /// Sets the index of the configuration in which the leader first knew the peer.
-    pub(super) fn in_configuration(self, added_by: Index) -> Self {
+    pub(super) fn with_added_by(self, added_by: Index) -> Self {
         Self { added_by, ..self }
     }
 

@@ -229,7 +229,7 @@ impl Group {
         };
         let peers = all.iter().filter(|&&id| id != self.node);
         for id in peers.copied().filter(|id| !is_excluded(id)) {
-            let joined = || Progress::joined(last).in_configuration(self.membership.index);
+            let joined = || Progress::joined(last).with_added_by(self.membership.index);
             leader.peers.entry(id).or_insert_with(joined);
         }
         if !self.configuration.votes(self.node) {

@@ -84,8 +84,6 @@ impl Group {
             .ok()?
             .checked_rem(candidates.len())?;
         candidates.rotate_right(steps);
-        candidates
-            .into_iter()
-            .max_by_key(|&(_, matched)| matched)
+        candidates.into_iter().max_by_key(|&(_, matched)| matched)
     }
 }

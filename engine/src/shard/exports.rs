@@ -131,7 +131,7 @@ impl<P, R> Replica<P, R> {
     /// Stops serving because of a conflict. A replica without client data is deleted and joins the rival's history, if allowed.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
         // `Uncounted` means a wiped disk: the replica has no client data, and a rival has recorded another data directory.
-        let reason = if self.raft.is_wiped_to_rivals() {
+        let reason = if self.raft.rivals_show_disk_was_wiped() {
             Withdrawal::Uncounted
         } else {
             Withdrawal::Conflict

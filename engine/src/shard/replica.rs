@@ -317,8 +317,7 @@ impl<P, R> Replica<P, R> {
                 .map_or(0, |held_proposals| held_proposals.bytes);
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_moving =
-            self.has_transition(|transitions| transitions.detached_proposals.is_some());
+        let is_moving = self.has_transition(|transitions| transitions.detached_proposals.is_some());
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),

@@ -92,11 +92,11 @@ impl<P, R> Replica<P, R> {
     /// Compacts the log up to `end`, or as far as the peers allow. The sweeps do the rest.
     pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
         self.retention.compaction_target = self.retention.compaction_target.max(end);
-        self.compact_up_to(turn, self.lowest_needed_index());
+        self.compact_up_to(turn, self.compaction_limit_for_peers());
     }
 
     /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
-    pub(super) fn lowest_needed_index(&self) -> Index {
+    pub(super) fn compaction_limit_for_peers(&self) -> Index {
         self.needed_indexes().min().unwrap_or(Index(u64::MAX))
     }
 
@@ -202,7 +202,7 @@ impl<P, R> Replica<P, R> {
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         // An idle replica receives no ticks, so its clock must catch up first.
         self.pass_skipped_ticks(turn.ticks);
-        self.compact_up_to(turn, self.lowest_needed_index());
+        self.compact_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
         // A file whose peer keeps refusing it does not count as in use while another snapshot waits for disk space.
         let yields_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();

@@ -324,7 +324,9 @@ impl<P, R> Replica<P, R> {
         let end = Index(retained_entries.map_or(0, |retained_entries| {
             log.applying().0.saturating_sub(retained_entries)
         }));
-        log.first().prev().max(end.min(self.lowest_needed_index()))
+        log.first()
+            .prev()
+            .max(end.min(self.compaction_limit_for_peers()))
     }
 
     /// Flushes all entries that were submitted to the apply stage, so that the log can be compacted. The snapshot files before

@@ -19,14 +19,14 @@ pub(super) struct SpaceClaims {
 }
 
 impl SpaceClaims {
-    pub fn alone(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
+    pub fn without_store(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),
             store: None,
         }
     }
 
-    pub fn beside_store(account: Arc<Account>, state_bytes: StateBytes) -> Self {
+    pub fn with_store(account: Arc<Account>, state_bytes: StateBytes) -> Self {
         let store = Some(state_bytes);
         Self { account, store }
     }

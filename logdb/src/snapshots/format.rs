@@ -207,7 +207,7 @@ impl Seed {
         clippy::expect_used,
         reason = "it encodes this node's own data"
     )]
-    pub(crate) fn seal(self, number: u64, kind: Kind, chunk: &mut [u8]) {
+    pub(crate) fn write_chunk_head(self, number: u64, kind: Kind, chunk: &mut [u8]) {
         let (head, content) = chunk.split_at_mut(CHUNK_HEAD_BYTES);
         assert!(kind.allows(content.len()), "the limits of a chunk");
         let length = u32::try_from(content.len()).expect("within the limits of a chunk");
@@ -270,7 +270,7 @@ impl Trailer {
         content[..8].copy_from_slice(&self.bytes.to_le_bytes());
         content[8..16].copy_from_slice(&self.chunks.to_le_bytes());
         content[16..].copy_from_slice(&self.crc.to_le_bytes());
-        seed.seal(self.chunks, Kind::End, &mut out);
+        seed.write_chunk_head(self.chunks, Kind::End, &mut out);
         out
     }
 

@@ -169,8 +169,8 @@ impl Writer {
     }
 
     fn put_chunk(&mut self, kind: Kind, chunk: &mut [u8]) -> io::Result<()> {
-        // `seal` fills in the chunk's header: its length, kind and checksum.
-        self.seed.seal(self.chunks, kind, chunk);
+        // `write_chunk_head` fills in the chunk's header: its length, kind and checksum.
+        self.seed.write_chunk_head(self.chunks, kind, chunk);
         self.chunks += 1;
         self.put(chunk)
     }

@@ -5,7 +5,7 @@ use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use proptest::prelude::*;
 
 use super::block;
-use crate::batch::{Lists, PendingBatch};
+use crate::batch::{PendingBatch, SpareVectors};
 use crate::buffer::PageBuffer;
 use crate::format::{Batch, BlockItem, Checkpoint, Generation, Header, Item, PAGE_BYTES};
 use crate::pack::{Compression, Packed, unpack};
@@ -17,7 +17,7 @@ const GENERATION: Generation = Generation {
 };
 
 fn sealed(items: &[(u32, Item, Option<multiraft_engine::block::Block>)]) -> (Bytes, Header) {
-    let mut pending = PendingBatch::new(9, PageBuffer::default(), Lists::default());
+    let mut pending = PendingBatch::new(9, PageBuffer::default(), SpareVectors::default());
     for (group, item, block) in items {
         let body = match (item.block(), block) {
             (Some(item), Some(block)) if item.bytes < item.block_bytes => {

@@ -202,7 +202,7 @@ impl Turns for Model {
         Turn::Worked
     }
 
-    fn prove(&mut self) {
+    fn on_idle(&mut self) {
         let mut batches = self.handoff.lock();
         assert!(batches.is_writer_claimed, "nobody else writes meanwhile");
         batches.proven = batches.durable;

@@ -224,7 +224,9 @@ impl Incoming {
                 self.on_chunk(key, offset, &bytes, now)
             }
             (Frame::Chunk { .. }, TransferState::Refused) => Ok(Answer::no_reply()),
-            (Frame::Chunk { .. }, TransferState::Idle) => Err(Error::Malformed("a chunk of nothing")),
+            (Frame::Chunk { .. }, TransferState::Idle) => {
+                Err(Error::Malformed("a chunk of nothing"))
+            }
             (Frame::Offer(_), TransferState::Transfer(_)) => {
                 Err(Error::Malformed("an offer within a transfer"))
             }

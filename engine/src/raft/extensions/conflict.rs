@@ -111,7 +111,7 @@ impl Group {
 
     /// Whether this node's disk was evidently wiped: the replica has no client data, and a rival has recorded another incarnation
     /// (data directory id) for this node.
-    pub(crate) fn is_wiped_to_rivals(&self) -> bool {
+    pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |it: &Rival| {
             it.membership
                 .has_other_incarnation(self.node, self.incarnation)

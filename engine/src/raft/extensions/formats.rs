@@ -259,7 +259,11 @@ mod tests {
         assert_eq!((new.founded_in(), new.in_force()), (2, 1));
         let both = announce(&announce(&new, 1, pack(2, 2)), 2, pack(2, 2));
         assert_eq!((both.founded_in(), both.in_force()), (2, 2));
-        assert_eq!(announce(&both, 1, FIRST_FORMAT).founded_in(), 2, "a rollback");
+        assert_eq!(
+            announce(&both, 1, FIRST_FORMAT).founded_in(),
+            2,
+            "a rollback"
+        );
         // Node 2 announces format 2 without a founding format, so both replicas agree that the founding format is unknown.
         let [new, old] = [new, old].map(|own| announce(&announce(&own, 1, pack(2, 2)), 2, 2));
         assert_eq!((new.founded_in(), &new), (0, &old));

@@ -133,7 +133,7 @@ fn forged(chunks: &[(Kind, &[u8])], chunk_count: u64, bytes_more: u64) -> Vec<u8
     for (number, (kind, content)) in (0..).zip(chunks) {
         let mut chunk = vec![0; CHUNK_HEAD_BYTES];
         chunk.extend_from_slice(content);
-        header.seed().seal(number, *kind, &mut chunk);
+        header.seed().write_chunk_head(number, *kind, &mut chunk);
         bytes.extend_from_slice(&chunk);
     }
     let trailer = Trailer {
