@@ -147,6 +147,8 @@ pub struct Group {
     membership: Arc<Membership>,
     /// The quorum sets of `membership`.
     configuration: Arc<Configuration>,
+    /// Whether the replica is a witness, which votes and stores no data. A removed replica keeps its last value.
+    is_witness: bool,
     /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
     /// equals `membership.index`.
     applied_change: Index,
@@ -213,8 +215,8 @@ impl Group {
         let mut log = RaftLog::restore(stored, applied, limits.cache_bytes, limits.apply_rule);
         let Description {
             standing,
+            is_witness,
             mut membership,
-            ..
         } = description;
         // A joining replica waits for a snapshot that covers a committed index, its barrier. A quarantined replica
         // (`Standing::Lost`) may have lost a vote or an entry, and must leave its group and join again.
@@ -257,6 +259,7 @@ impl Group {
             leader: None,
             matched: (Term::ZERO, Index::ZERO),
             configuration: Arc::new(membership.configuration()),
+            is_witness,
             applied_change: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {

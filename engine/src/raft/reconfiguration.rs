@@ -19,6 +19,11 @@ use crate::types::{Index, NodeId};
 pub(super) const PROMOTION_LAG: u64 = 1000;
 
 impl Group {
+    /// Whether the replica is a witness, or was one when it was removed.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.is_witness
+    }
+
     /// Whether this replica leads, and may append a configuration change now.
     pub(super) fn may_append_conf_change(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
@@ -209,6 +214,9 @@ impl Group {
         // The digests of the initial members identify the group's bootstrap. The new membership may lack them.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
+        if self.configuration.contains(self.node) {
+            self.is_witness = self.configuration.witnesses.contains(&self.node);
+        }
         // This can move backwards: a re-added replica may get a snapshot from before its removal, and then applies later changes.
         self.applied_change = membership.index;
         self.membership = Arc::new(membership);

@@ -139,15 +139,9 @@ impl Source for ReplicaSource<'_> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Updates `is_witness` from the membership. A replica that is currently not a member keeps its value. Returns whether a
-    /// witness has become a member with data.
+    /// Copies `is_witness` from the core. Returns whether a witness has become a member with data.
     pub(super) fn update_witness_flag(&mut self) -> bool {
-        let configuration = self.raft.configuration();
-        let node = self.raft.node();
-        let was_witness = self.is_witness;
-        if configuration.contains(node) {
-            self.is_witness = configuration.witnesses.contains(&node);
-        }
+        let was_witness = std::mem::replace(&mut self.is_witness, self.raft.is_witness());
         was_witness && !self.is_witness
     }
 

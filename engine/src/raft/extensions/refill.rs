@@ -104,8 +104,9 @@ impl Group {
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
     pub(in crate::raft) fn would_remove_last_state(&self, last: Index) -> bool {
-        let lacks_data =
-            self.log.is_state_missing() || self.configuration.witnesses.contains(&self.node);
+        let mut unapplied = self.logged_configurations();
+        let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
+        let lacks_data = self.log.is_state_missing() || self.is_witness || will_be_witness;
         let is_only_data_voter = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
