@@ -133,6 +133,12 @@ impl Judge {
         let old = std::mem::replace(&mut self.records[node].memory, new);
         if new != old {
             self.has_changed = true;
+            let record = &mut self.records[node];
+            record.max_applied = if new.role == old.role {
+                record.max_applied.max(new.applied)
+            } else {
+                new.applied
+            };
             self.check_role(node, old, new, now)?;
             self.check_log(node, raft.log(), old, new)?;
             if new.role == RoleName::Leader

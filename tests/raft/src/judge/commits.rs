@@ -283,9 +283,8 @@ impl Judge {
 
     /// A leader, whose first entry is `first`, logs a change.
     pub(super) fn check_change(&self, node: Node, first: Index, (term, index): End) -> Verdict {
-        let View {
-            commit, applied, ..
-        } = self.records[node].memory;
+        let record = &self.records[node];
+        let (commit, applied) = (record.memory.commit, record.max_applied);
         if commit < first || self.leaderships.changes_after((term, index), applied) > 1 {
             return Rule::OneChange.broken(format!(
                 "n{node} logs a change as entry {index}@{term}, with commit index {commit} and applied index {applied}"

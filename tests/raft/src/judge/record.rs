@@ -78,6 +78,8 @@ pub(crate) struct Record {
     pub disk: View,
     /// The last entry that its apply stage was given.
     pub(super) handed: Index,
+    /// The highest index that it has applied in its present role. The loss of a state lowers the applied index itself.
+    pub(super) max_applied: Index,
     /// The last snapshot that this process has installed.
     pub(super) installed: Index,
     /// The last entry that an append, a snapshot or an account may have named to this process.
@@ -120,6 +122,7 @@ pub(crate) struct Record {
 impl Record {
     pub(super) const NEW: Self = Self {
         memory: View::ABSENT,
+        max_applied: Index::ZERO,
         disk: View::ABSENT,
         handed: Index::ZERO,
         installed: Index::ZERO,
