@@ -66,7 +66,9 @@ impl Bucket {
         Ok((Arc::new(bucket), Closer { _sender: sender }))
     }
 
-    /// Returns the ids of the clusters that have a folder in this bucket. A cluster's id is that of its directory (metadata group).
+    /// Returns the ids of the clusters that have a folder in this bucket.
+    ///
+    /// "Directory" here is not a folder, but a cluster's metadata group. Its id identifies the cluster.
     pub fn directories(&self) -> Result<Vec<u64>, Error> {
         self.check_folder("")?;
         self.folders("")

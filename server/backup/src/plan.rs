@@ -1,10 +1,18 @@
 //! Determines which restore points a listing of the bucket offers, and which objects each point needs. This module has no I/O.
 //!
-//! The functions take these parts of a sorted listing:
-//! - A history has the objects of all groups that a tenant has had.
-//! - A line is the part of a history with one group and one timeline. A quorum recovery or a rollback starts a new timeline.
-//! - A run is one full copy (base), and all incremental uploads (slices) before the next base.
-//! - A chain is the part of a run that continues its base without a hole.
+//! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The name of such an object is a `Piece`.
+//! It gives the revision and the time at which the object ends. Its `from` is the revision that a slice follows, or the oldest
+//! revision that a base contains. A restore reads one base and the slices after it. A missing slice leaves a *hole*.
+//!
+//! To restore to a time, that time must be translated into a revision. The header of each object therefore has *marks*, which
+//! record the revision that the group had at certain times.
+//!
+//! The functions divide a sorted listing into ever smaller parts:
+//! - A *history* has all objects of one tenant. It can span several groups, because a restore can replace the tenant's group.
+//! - A *line* has the objects of one timeline of one group. A quorum recovery or a rollback reuses revisions, and so starts a new
+//!   timeline.
+//! - A *run* is one base, and all slices before the next base.
+//! - A *chain* is a run up to its first hole.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,7 +25,7 @@ use crate::name::{Listed, Piece, Timeline};
 use crate::object::Header;
 use crate::time::Time;
 
-/// The time between two marks (recorded times of revisions) of a group that keeps changing.
+/// The time between two marks of a group that keeps changing.
 const PRECISION: Duration = Duration::from_secs(1);
 
 /// The point that an operator asks for.
@@ -121,6 +129,7 @@ pub(crate) fn runs(line: &[Listed]) -> impl DoubleEndedIterator<Item = &[Listed]
 
 /// Returns the base with which `objects` begins, and the slices that continue it without a hole.
 pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
+    // The revision and the log index at which the chain ends so far.
     let mut end: Option<(i64, u64)> = None;
     objects.iter().filter(move |Listed { name, .. }| {
         let continues =
@@ -132,9 +141,12 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
     })
 }
 
-/// Splits a history wherever its slices lose or regain their connection to a base. The flag is set for the parts without a base.
+/// Splits a history into consecutive parts, and returns each with a flag `is_detached`.
+///
+/// A detached part consists of slices that continue no base, because a hole precedes them. The other parts have no such slices.
 pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
+        // The last revision that is reachable from a base.
         let mut end = None;
         let mut lacks_base = move |Listed { name, .. }: &Listed| {
             let lacks_base = !name.is_base() && end.is_none_or(|end| name.from > end);
@@ -169,6 +181,7 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
             },
             Moment::end_of(chain_end(run)),
         );
+        // Merge the earlier ranges that overlap or touch this one.
         while let Some(earlier) =
             ranges.pop_if(|earlier| earlier.last.revision + 1 >= first.revision)
         {
@@ -192,7 +205,8 @@ pub fn plan(
     point: Point,
     header: ReadHeader<'_>,
 ) -> Result<Plan, Error> {
-    // If the newest group has no object, the history ends with data that a replacement has discarded.
+    // The newest group has replaced an earlier one, and has uploaded nothing yet. The end of the history is then not the tenant's
+    // current data, so it must not be restored as such.
     if let Some(last) = history
         .last()
         .map(|object| object.name)
@@ -204,6 +218,7 @@ pub fn plan(
     }
     // The nearest restorable points before and after the requested one, for the error message.
     let (mut below, mut above) = (None::<Moment>, None);
+    // The end time of each object, corrected for writers whose clock was behind.
     let mut ends = dates::ends(history);
     for line in lines(history).rev() {
         let ends = ends.split_off(ends.len() - line.len());
@@ -217,6 +232,7 @@ pub fn plan(
                 group: last.timeline.group,
             });
         };
+        // The moment to restore, and the number of the line's objects that end at or before it.
         let found = match point {
             Point::Newest => Some((Moment::end_of(last), line.len())),
             Point::Revision(revision) if revision > last.revision => {
@@ -226,8 +242,8 @@ pub fn plan(
                 continue;
             }
             Point::Revision(revision) => {
-                // Use the first object with this revision. Changes of auth users do not raise the revision, so later objects with
-                // the same revision may have later users.
+                // Use the first object that reaches this revision. A change of etcd's users does not raise the revision, so a
+                // later object with the same revision may contain later changes of users.
                 let earlier = line.partition_point(|object| object.name.revision < revision);
                 let end = Moment::end_of(line[earlier].name);
                 Some((
@@ -235,13 +251,13 @@ pub fn plan(
                     earlier + usize::from(end.revision == revision),
                 ))
             }
-            Point::At(time) => match resolve(line, &ends, time, header)? {
-                Resolved::Earlier => None,
-                Resolved::Found(moment, ended) if moment.revision >= first.revision => {
+            Point::At(time) => match revision_at(line, &ends, time, header)? {
+                TimeLookup::BeforeLine => None,
+                TimeLookup::Exact(moment, ended) if moment.revision >= first.revision => {
                     Some((moment, ended))
                 }
-                Resolved::Found(moment, _) => return Err(gap_error(line, point, moment.revision)),
-                Resolved::Approximate(moment, ended) => {
+                TimeLookup::Exact(moment, _) => return Err(gap_error(line, point, moment.revision)),
+                TimeLookup::Approximate(moment, ended) => {
                     let plan = plan_from_chain(line, point, moment, ended)
                         .ok_or_else(|| gap_error(line, point, moment.revision))?;
                     return Ok(Plan {
@@ -249,7 +265,7 @@ pub fn plan(
                         ..plan
                     });
                 }
-                Resolved::Unknown(revision) => return Err(gap_error(line, point, revision)),
+                TimeLookup::MissingRevision(revision) => return Err(gap_error(line, point, revision)),
             },
         };
         if let Some((moment, ended)) = found.filter(|(moment, _)| moment.revision >= first.revision)
@@ -301,24 +317,25 @@ fn gap_error(line: &[Listed], point: Point, revision: i64) -> Error {
 }
 
 /// The result of looking up a time in a line.
-enum Resolved {
+enum TimeLookup {
     /// The time is before the start of the line.
-    Earlier,
+    BeforeLine,
     /// The revision at that time, and the number of the line's objects that had ended by then.
-    Found(Moment, usize),
-    /// Like `Found`, but an election, an outage or a wrong clock has lost the times of the next revisions.
+    Exact(Moment, usize),
+    /// Like `Exact`, but the marks of the next revisions are lost to an election, an outage or a wrong clock.
     Approximate(Moment, usize),
-    /// The group may have had this revision, which the line lacks.
-    Unknown(i64),
+    /// The group may have had this revision at that time, but no object of the line contains it.
+    MissingRevision(i64),
 }
 
 /// Finds the revision that the group had at `time`. `ends` has the end time of each object of the line.
-fn resolve(
+fn revision_at(
     line: &[Listed],
     ends: &[Time],
     time: Time,
     header: ReadHeader<'_>,
-) -> Result<Resolved, Error> {
+) -> Result<TimeLookup, Error> {
+    // `time` lies after the first `ended` objects, and before the end of `next`. The marks of `next` cover that interval.
     let ended = ends
         .iter()
         .rposition(|end| *end <= time)
@@ -327,6 +344,7 @@ fn resolve(
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended);
+    // `is_thinned` means that some marks were dropped, so the group may have changed between two of the remaining ones.
     let Header {
         mut marks,
         mut is_thinned,
@@ -337,6 +355,7 @@ fn resolve(
         if ends[ended] != next.name.time {
             marks.clear();
         }
+        // Marks whose times are out of order are dropped too.
         is_thinned |= dates::keep_ordered(&mut marks, line[..ended].last(), next.name.time);
     }
     let last_reached_mark = marks
@@ -352,12 +371,12 @@ fn resolve(
         };
         let is_last = next.is_some_and(|next| next.name.revision == mark.revision);
         if is_thinned && !is_last && time.minus(PRECISION) > moment.time {
-            return Ok(Resolved::Approximate(moment, ended));
+            return Ok(TimeLookup::Approximate(moment, ended));
         }
-        return Ok(Resolved::Found(moment, ended));
+        return Ok(TimeLookup::Exact(moment, ended));
     }
     let Some(previous_end) = previous_end else {
-        return Ok(Resolved::Earlier);
+        return Ok(TimeLookup::BeforeLine);
     };
     // No mark shows a newer revision at `time`. The previous object's end is then the result, if no object is missing after it or
     // the group was still idle.
@@ -374,11 +393,12 @@ fn resolve(
         && (last_reached_mark.is_none() || is_thinned)
         && time.minus(PRECISION) > previous_end.time
     {
-        return Ok(Resolved::Approximate(previous_end, ended));
+        return Ok(TimeLookup::Approximate(previous_end, ended));
     }
     if continues || was_idle {
-        return Ok(Resolved::Found(previous_end, ended));
+        return Ok(TimeLookup::Exact(previous_end, ended));
     }
+    // Objects are missing after `previous_end`, and the group may have changed in them.
     match next.filter(|next| !next.name.is_base()) {
         Some(slice)
             if ranges(&line[..ended])
@@ -390,12 +410,14 @@ fn resolve(
                 last: previous_end,
             })
         }
-        Some(_) | None => Ok(Resolved::Unknown(previous_end.revision + 1)),
+        Some(_) | None => Ok(TimeLookup::MissingRevision(previous_end.revision + 1)),
     }
 }
 
-/// Returns the plan that starts at the newest base before the point. If that base's chain ends too early, uses a later base that
-/// still contains the revision. `ended` is the number of the line's objects that end at or before the point.
+/// Selects the objects that restore `moment`: the newest base before it, and that base's slices.
+///
+/// If that chain ends too early, a later base is used that still contains the revision. Returns `None` if there is none.
+/// `ended` is the number of the line's objects that end at or before the point.
 fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
     if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {

@@ -1,8 +1,13 @@
 //! Deletes the objects that no restore point within `--backup-keep` needs.
 //!
-//! A group's leader deletes the objects before the newest full copy (base) that is old enough and readable. The leader of the
-//! directory (the cluster's metadata group) deletes old copies of its records, and erases purged groups. A missing record never
-//! causes a deletion. A *timeline* is a history between two quorum recoveries or rollbacks.
+//! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The group's leader finds the newest base
+//! that is older than all restore points to keep. That base is the *anchor*, and all objects before it are deleted.
+//!
+//! The bucket also has copies of the records of the directory, the group that describes the cluster's nodes and groups. The
+//! directory's leader deletes old copies by the same rule. It also erases the objects of each group that the records show as
+//! permanently deleted (*purged*). A missing record never causes a deletion.
+//!
+//! A quorum recovery or a rollback reuses revisions, and so starts a new *timeline* of objects.
 //! `docs/internals/backup.md#retention` has the rules.
 
 use std::collections::BTreeSet;
@@ -30,10 +35,12 @@ impl Keep {
         (self.0 / 4).min(24 * HOUR)
     }
 
-    /// Whether an object is older than every kept point, by its writer's clock and by the bucket's.
+    /// Whether an object is older than every kept point. `written` is its time by the writer's clock, and `stored` by the bucket's.
     ///
-    /// The test adds a margin. Otherwise: 1. a restore plans the oldest kept point; 2. a later base becomes old enough; 3. the
-    /// objects that the restore is reading are deleted.
+    /// The test adds a margin. Without it, a running restore could fail:
+    /// 1. The restore starts to read the objects of the oldest kept point.
+    /// 2. A later base becomes old enough to be the anchor.
+    /// 3. The objects that the restore is reading are deleted.
     fn is_expired(self, written: Time, stored: Time, now: Time) -> bool {
         written.max(stored) < now.minus(self.0 + self.margin())
     }
@@ -45,7 +52,7 @@ impl Keep {
 
     /// Returns the leading objects that are expired by at least one clock. The search stops at the first recent object, because an
     /// old timestamp after it must come from a wrong clock.
-    fn old<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
+    fn leading_expired<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old = |it: &&Listed<N>| {
             let earlier = it.name.stamp().min(it.stored);
             self.is_expired(earlier, earlier, now)
@@ -53,10 +60,11 @@ impl Keep {
         &objects[..objects.iter().take_while(is_old).count()]
     }
 
-    /// Returns the index of the anchor: the newest base that precedes all kept points. Timelines after `own` are ignored, so that
-    /// the leader of a former timeline deletes nothing in them.
+    /// Returns the index of the anchor: the newest base that precedes all kept points.
+    ///
+    /// `own` is the caller's timeline. Later timelines are ignored, so that a former leader deletes nothing in them.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
-        self.old(objects, now)
+        self.leading_expired(objects, now)
             .iter()
             .rposition(|Listed { name, stored, .. }| {
                 name.is_base() && name.timeline <= own && self.is_expired(name.time, *stored, now)
@@ -65,8 +73,10 @@ impl Keep {
 }
 
 impl Archive {
-    /// Returns the earlier of this machine's time and the bucket's. If no group changes, the heartbeats provide the bucket's
-    /// time.
+    /// Returns the earlier of this machine's time and the bucket's.
+    ///
+    /// The bucket's time is the newest upload time in any listing. An idle group uploads nothing, so the heartbeat objects, which
+    /// the nodes upload regularly, are listed if that time is old.
     fn now(&self, keep: Keep) -> Result<Time, Error> {
         if self.bucket.now() < Time::now().minus(keep.period().min(HOUR)) {
             self.list::<HeartbeatName>(HEARTBEATS, None)?;
@@ -74,14 +84,15 @@ impl Archive {
         Ok(self.bucket.now())
     }
 
-    /// Deletes a group's objects before the oldest base that is still needed, after checking that this base is readable.
+    /// Deletes a group's objects before its anchor, after checking that the anchor is readable. `own` is the caller's timeline.
     pub fn thin_group(&self, own: Timeline, keep: Keep) -> Result<(), Error> {
         let objects = self.list(&group_folder(own.group), None)?;
         let Some(anchor @ 1..) = keep.anchor(&objects, own, self.now(keep)?) else {
             return Ok(());
         };
         self.read_through(&objects[anchor])?;
-        // Bases are deleted first, starting with the oldest. An interrupted deletion then leaves nothing that looks like a hole.
+        // Bases are deleted first, starting with the oldest. An interrupted deletion then leaves no base whose slices are missing,
+        // which would look like data loss.
         let (bases, slices): (Vec<&Listed>, Vec<_>) = objects[..anchor]
             .iter()
             .partition(|object| object.name.is_base());
@@ -97,10 +108,11 @@ impl Archive {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
         let is_expired = |it: &Listed<RecordsName>| keep.is_expired(it.name.time, it.stored, now);
-        let Some(last_expired) = keep.old(&objects, now).iter().rposition(is_expired) else {
+        let Some(last_expired) = keep.leading_expired(&objects, now).iter().rposition(is_expired) else {
             return Ok(());
         };
-        let ((anchor, records), stored) = (
+        // The anchor is the newest expired copy that is readable.
+        let ((anchor, records), stored_groups) = (
             self.last_records(&objects[..=last_expired])?,
             self.groups()?,
         );
@@ -115,6 +127,7 @@ impl Archive {
                 .map(|it| it.group_id)
                 .collect()
         };
+        // A group must be purged in the newest records too, because a rollback may have brought it back.
         let mut erased = &purged(&records.groups) & &purged(&newest.groups);
         let mut positions_to_keep = BTreeSet::new();
         // A group that a rollback has dropped is described only by an old copy of the records. Keep that copy while the group has
@@ -122,13 +135,14 @@ impl Archive {
         for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
                 erased.insert(group.group_id);
-            } else if stored.binary_search(&group.group_id).is_ok() {
+            } else if stored_groups.binary_search(&group.group_id).is_ok() {
                 positions_to_keep.insert(copy.position);
             }
         }
-        for group in stored.into_iter().filter(|it| erased.contains(it)) {
+        for group in stored_groups.into_iter().filter(|it| erased.contains(it)) {
             self.erase(group)?;
         }
+        // Each version of the records is uploaded `RECORDS_COPIES` times. All copies of the anchor are kept.
         self.bucket.delete(
             objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()

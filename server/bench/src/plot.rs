@@ -21,6 +21,7 @@ pub(super) fn text(sweep: &Sweep) -> String {
     format!(
         "{}\n\n{}\n{}",
         table(sweep),
+        // `.0` is the `f64` inside a `Figure`.
         titled_chart("appends/s", |cell| cell.appends_per_s.0),
         titled_chart("appends for each fsync", |cell| cell.appends_per_fsync.0),
     )
@@ -68,6 +69,7 @@ fn table(sweep: &Sweep) -> Table {
         "BYTES/APPEND",
     ]);
     for cell in &sweep.cells {
+        // The throughput as a percentage of that of a plain ("raw") file with the same number of writers.
         let share = sweep
             .raw
             .get(&cell.writers)

@@ -159,6 +159,7 @@ fn transfer_fields(
 
 fn connection_fields(info: Option<&ConnectionInfo>) -> Vec<(&'static str, String)> {
     let Some(info) = info else { return Vec::new() };
+    // A connection carries either snapshots or Raft messages.
     let carries = if info.snapshot { "snapshots" } else { "raft" };
     vec![
         ("peer", escape(info.address.as_bytes())),

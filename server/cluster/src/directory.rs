@@ -5,7 +5,8 @@
 //! A method that returns a [`Change`] does not apply it. The caller writes its batches to the directory's log, and passes each to
 //! [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
 //!
-//! The planner decides which replicas move to which nodes. A `Sighting` is a group's state as its leader reports it.
+//! Each node sends periodic reports. A report includes a `Sighting` for groups that the node leads: the group's state as its leader
+//! sees it. The planner uses the reports to decide which replicas move to which nodes.
 
 mod authorities;
 mod countdowns;
@@ -45,7 +46,8 @@ const MIN_DEAD_AFTER_MILLIS: u64 = 5000;
 /// The current time, by the leader's monotonic clock and by the wall clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// How long this leader has been able to receive reports. This clock measures all node silences and countdowns.
+    /// How long this leader has been able to receive reports. The time since a node's last report and all countdowns use this
+    /// clock.
     pub led: Duration,
     /// Milliseconds since 1970. They only serve to estimate when a maintenance ends and when a deleted group is purged.
     pub millis: u64,
@@ -63,12 +65,14 @@ pub struct Directory {
     bytes: BTreeMap<u32, u64>,
     /// The newest report of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
-    /// The replicas that nodes report as missing, by group and node, with the revision of the record that lists them. The
-    /// revision is `None` for an accepted report whose voter cannot be removed until another move is undone.
+    /// The replicas that a record lists but their node reports as missing, by group and node.
+    ///
+    /// The value is the revision of the record that the report refers to. It becomes `None` once the report is accepted, if the
+    /// voter cannot be removed until another move is undone.
     absences: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), unfit::Unfit>,
-    /// The groups for which a second, divergent history has been reported.
+    /// The groups for which a node has reported a history that diverges from the recorded one.
     rivals: BTreeMap<u32, Rival>,
     /// The progress of each group's current move.
     moves: BTreeMap<u32, Progress>,
@@ -78,9 +82,9 @@ pub struct Directory {
     requested: BTreeSet<u32>,
     /// How long a deleted group is kept before it is purged.
     kept_millis: u64,
-    /// The countdown until each deleted group's data is purged.
+    /// The countdown until each deleted group is purged, which removes its data for good.
     purges: Countdowns,
-    /// The countdown until each node's maintenance ends.
+    /// The countdown until each node leaves maintenance mode.
     maintenances: Countdowns,
 }
 
@@ -147,7 +151,8 @@ impl Directory {
         let absent = std::mem::take(&mut report.absent);
         let unfit = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
-        // Revisions of different generations are not comparable.
+        // The report refers to revisions of the node's copy of the records. Each recovery of the directory starts a new generation
+        // of the records, and revisions of different generations are not comparable.
         let is_comparable = report
             .copy
             .is_some_and(|copy| copy.generation == self.cluster().generation);
@@ -184,8 +189,8 @@ impl Directory {
         self.now = now;
         self.update_planner_nodes();
         self.update_planner_unfit();
-        // Swapping a group for its imported replacement needs a transaction of its own, so the other work waits for the next
-        // tick.
+        // An import can replace a group once that group has stopped serving ("is sealed"). The swap needs a transaction of its own,
+        // so the other work waits for the next tick.
         if let Some(change) = self.finish_sealed_replacement() {
             return change;
         }
@@ -195,6 +200,7 @@ impl Directory {
             groups.extend(record.map(|record| (record.group_id, record)));
         }
         self.apply_absences(&mut groups);
+        // These calls decide whether this tick saves the remaining times in the records.
         self.purges.on_round(now.led);
         self.maintenances.on_round(now.led);
         self.count_down_purges(&mut groups);
@@ -212,7 +218,9 @@ impl Directory {
         }
     }
 
-    /// Finds the non-retired nodes whose copy is older than `cluster`. Returns how many of them are up, and the ids of all.
+    /// Finds the nodes whose copy of the records is older than `cluster`, so that a request can wait until its change has spread.
+    ///
+    /// Returns the number of such nodes that are up, and the ids of all of them. Retired nodes are ignored.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.unretired_nodes().map(|node| node.node_id);
         let has_older_copy = |id: &u32| self.observed[id].copy < position(cluster);
@@ -223,6 +231,7 @@ impl Directory {
 
     /// Changes the cluster's settings.
     pub fn update_cluster(&self, request: &UpdateClusterRequest) -> Result<Change, Status> {
+        // The highest ids are reserved for the directory itself.
         if is_directory(request.least_group_id) {
             return Err(Status::invalid_argument(format!(
                 "no group id is left from {} on",

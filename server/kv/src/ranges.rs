@@ -27,6 +27,7 @@ impl Ranges {
         }
     }
 
+    /// Adds a range, and merges it with all ranges that it overlaps or touches.
     fn merge(&mut self, mut start: Bytes, mut end: Option<Bytes>) {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return;
@@ -48,10 +49,13 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
-    /// Whether the set contains every key of a request's range. A range that ends before it begins counts as its first key.
+    /// Whether the set contains every key of a request's range, which has the form that [`Self::add`] takes. If `range_end` is not
+    /// after `key`, only `key` is checked.
     pub fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
         match (range_end, self.last_range_starting_by(key)) {
+            // No range starts early enough, or the request is unbounded and the range is not.
             (_, None) | ([0], Some((_, Some(_)))) => false,
+            // The range is unbounded.
             (_, Some((_, None))) => true,
             (wanted, Some((_, Some(end)))) => key < &**end && wanted <= &**end,
         }

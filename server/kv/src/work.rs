@@ -3,7 +3,7 @@
 /// The work that applying a request takes on each replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// The number of visits ("looks") of keys and users.
+    /// The number of keys and users that are visited ("looked at").
     pub looks: u64,
     /// The number of keys that are deleted.
     pub deleted: u64,

@@ -1,6 +1,7 @@
-//! A node as the planner tracks it: the caller's description, and the load of its replicas.
+//! The planner's state for one node: the caller's description of it, and the load of its replicas.
 //!
-//! A node's `Wish` is the state that the operator wants it to have. A *cell* is a set of nodes that share groups.
+//! The planner decides which replicas move to which nodes. A node's `Wish` is the state that the operator has requested for it,
+//! such as maintenance. The nodes are divided into *cells*: sets of nodes that share groups.
 
 use rustc_hash::FxHashSet;
 
@@ -14,7 +15,7 @@ const NO_ZONE: usize = usize::MAX;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Host {
     pub node: Node,
-    /// The number that stands for the node's zone.
+    /// The index of the node's availability zone.
     pub zone: usize,
     /// The node's disk capacity, or the mean of its cell if the capacity is unknown.
     pub weight: f64,
@@ -24,7 +25,8 @@ pub(crate) struct Host {
     pub voters: usize,
     /// The number of replicas that the node will have after the current moves.
     pub replicas: usize,
-    /// `replicas`, split by the groups' numbers of voters. Index 0 counts the replicas that balancing never moves.
+    /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 counts the replicas that
+    /// balancing never moves.
     pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
     /// The total size of `replicas`.
     pub bytes: i128,
@@ -38,7 +40,8 @@ pub(crate) struct Host {
     pub sending: usize,
     /// The number of groups whose preferred leader is this node.
     pub leads: usize,
-    /// Whether the node is being balanced, for each [`Measure`](crate::shares::Measure). This gives balancing its hysteresis.
+    /// Whether the node's load is too far from its fair share, in the number of replicas and in bytes. The index is a
+    /// [`Measure`](crate::shares::Measure). The tolerance depends on the previous value, which gives balancing its hysteresis.
     pub is_uneven: [bool; 2],
 }
 

@@ -1,7 +1,7 @@
 //! The arguments of `multiraft log`, which inspects and repairs the Raft log of a stopped node.
 //!
-//! A segment is one file of the log. To quarantine a group is to take this node's damaged replica out of service until it has
-//! rejoined the group.
+//! A *segment* is one file of the log. Damage to the log can destroy entries of some groups. The repair *quarantines* those groups:
+//! this node stops taking part in them until it has rejoined them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

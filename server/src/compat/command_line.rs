@@ -1,6 +1,7 @@
-//! The released types of the command line. A new subcommand or flag would break their users, so the program has its own types.
+//! The command-line types that earlier releases have published as a library API.
 //!
-//! [`run_client`] converts them into the subcommands of `cli/tree.rs`. Flags that were added later get their default values.
+//! A new variant or field would break code that uses them, so they stay unchanged. The program itself parses its arguments with
+//! the types in `cli/tree.rs`. [`run_client`] converts to those types, and gives newer flags their default values.
 
 use clap::{Args, Parser, Subcommand};
 use multiraft_server_service::config::Given;

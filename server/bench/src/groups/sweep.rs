@@ -32,6 +32,7 @@ pub(crate) fn sweep(
     on_report: &dyn Fn(&Value),
 ) -> Result<(), BenchError> {
     let program = std::env::current_exe().map_err(BenchError::io("finding this program"))?;
+    // The 0 is the free disk space that is required.
     let work = WorkDir::create(&args.dir, 0, args.keep)?; // a killed child cannot remove its own files
     for groups in &args.groups {
         for inflight in &args.inflight {
@@ -148,6 +149,7 @@ impl Cells {
         let curve_values = distinct_values(curve_pointer);
         let curve = |name: &f64, (_, pointer, scale): &Column| {
             let runs = self.runs.iter();
+            // The values are whole numbers, so this is a test for equality.
             let runs = runs.filter(|run| (number(run, curve_pointer, 1.0) - name).abs() < 0.5);
             let points =
                 runs.map(|run| (number(run, x_pointer, 1.0), number(run, pointer, *scale)));

@@ -1,6 +1,7 @@
-//! Reaches any node of a cluster through the connection to one enrolled node, which forwards the calls.
+//! Reaches any node of a cluster through the connection to one node, which forwards the calls.
 //!
-//! An enrolled node is one that the cluster's directory (its metadata group) has recorded. A node's `Wish` is its desired state.
+//! That node must be *enrolled*: it must have joined the directory, the Raft group that holds a record of each node and group.
+//! A [`Directory`] is a client of such a node.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,8 @@ use super::Directory;
 use super::directory::fetch_record;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-/// Returns a client for a peer: through the directory's node if there is one, and otherwise at the peer's advertised address.
+/// Returns a client for a peer. Its calls are forwarded by the node of `directory` if there is one. Otherwise it connects to the
+/// peer's advertised address.
 pub async fn reach(
     directory: Option<&Directory>,
     peer: &PeerStatus,
@@ -27,9 +29,11 @@ pub async fn reach(
     }
 }
 
-/// Returns a client for the first replica of a group that responds through an enrolled node, and the group's id.
+/// Tries a group's replicas in turn, with calls that the node of `client` forwards. Returns a client for the first replica that
+/// responds, and the group's id.
 ///
-/// Returns `None` if the node has no directory, the client may not read it, or it has no such group.
+/// Returns `None` if the group's record is unavailable: the node is not enrolled, the client may not read the directory, or the
+/// group does not exist.
 pub(crate) async fn find_replica_via(
     client: &Client,
     group: &GroupRef,
@@ -48,6 +52,7 @@ pub(crate) async fn find_replica_via(
 
 /// Returns the nodes that have a replica of a group, or are getting one.
 fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
+    // `to` is 0 if the move adds no replica.
     let move_target = group.r#move.map(|step| step.to).filter(|node| *node != 0);
     group
         .nodes
@@ -70,6 +75,7 @@ impl Directory {
             let record = node
                 .record
                 .as_ref()
+                // A node's `Wish` is the state that the operator has requested for it.
                 .filter(|record| record.wish() != Wish::Retired)?;
             Some(PeerStatus {
                 node_id: record.node_id,

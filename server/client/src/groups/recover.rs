@@ -1,6 +1,7 @@
 //! Recovers a group that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
 //!
-//! The survivors are the members that remain. The API calls a voter `Member`.
+//! The *survivors* are the members that remain. In the API's roles, a `Member` is a voter, an `Observer` is a learner, and a
+//! `Witness` votes but stores no data.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,7 @@ use crate::{Client, Error, GroupRef, Options, Survey};
 pub struct Plan {
     /// The group's id.
     pub group: u32,
-    /// Each survivor and its replica, by rising id.
+    /// The node id and the replica status of each survivor, in ascending order of ids.
     pub survivors: Vec<(u32, GroupStatus)>,
     /// The index in `survivors` of the node that will lead. It has the most complete log of all survivors with data.
     pub best: usize,
@@ -110,10 +111,11 @@ fn has_data(replica: &GroupStatus) -> bool {
     )
 }
 
-/// Returns a survivor that could be elected without the chosen one (at index `best`), because it has a different membership.
+/// Returns a survivor whose membership differs from that of the chosen survivor (at index `best`), and under which it could win an
+/// election without the chosen survivor's vote.
 ///
-/// In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so both nodes would commit entries at
-/// the same indexes.
+/// Such a rival makes the recovery unsafe. In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so
+/// both nodes would commit entries at the same indexes.
 fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);
@@ -155,6 +157,7 @@ impl Plan {
                 )
             })?);
         }
+        // `leader_id` is 0 if a replica knows no leader.
         if let Some((node, replica)) = replicas.iter().find(|(_, r)| r.leader_id != 0) {
             return Err(format!(
                 "node {node} says that node {} leads group {group}: it has a quorum, or had one a moment ago. \
@@ -166,6 +169,7 @@ impl Plan {
             .iter()
             .enumerate()
             .filter(|(_, (_, r))| has_data(r));
+        // Of several survivors with equal logs, the first is chosen.
         let best = usable.max_by_key(|(index, (_, r))| (last_entry(r), std::cmp::Reverse(*index)));
         let (best, &(_, replica)) = best.ok_or_else(|| {
             format!("none of the survivors has the data of group {group}: restore it from a backup")
@@ -235,6 +239,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the status of a node with a replica of group 7, whose members are nodes 1 to 5. `last_entry` is a term and an index.
     fn status(node_id: u32, role: Role, last_entry: (u64, u64), leader_id: u32) -> StatusResponse {
         let member = |node_id| MemberConfig {
             node_id,
@@ -261,16 +266,16 @@ mod tests {
     }
 
     #[test]
-    fn the_survivor_with_the_most_complete_log_goes_on() {
+    fn the_survivor_with_the_most_complete_log_is_chosen() {
         let follower = |node, last_entry| status(node, Role::Follower, last_entry, 0);
         for (statuses, best) in [
-            (vec![follower(1, (3, 9)), follower(2, (3, 9))], 1), // equal: the first
+            (vec![follower(1, (3, 9)), follower(2, (3, 9))], 1), // of equal logs, the first wins
             (vec![follower(1, (3, 9)), follower(2, (3, 10))], 2),
             (vec![follower(1, (4, 8)), follower(2, (3, 10))], 1), // a later term counts more
             (
                 vec![status(1, Role::Witness, (3, 10), 0), follower(2, (3, 10))],
                 2,
-            ), // has no data
+            ), // a witness has no data
         ] {
             let plan = Plan::new(7, &survivors(&[1, 2]), &statuses).unwrap();
             assert_eq!(plan.survivors[plan.best].0, best);
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_lose_more_than_it_must_is_refused() {
+    fn an_unsafe_or_unnecessary_recovery_is_refused() {
         let two = [
             status(1, Role::Follower, (3, 9), 0),
             status(2, Role::Follower, (3, 12), 0),
@@ -309,13 +314,15 @@ mod tests {
         assert!(text.contains("backup"), "{text}");
     }
 
-    /// Survivors 1 and 2 have a former membership, with these roles for nodes 1 to 3. Survivor 3 has the most complete log.
-    fn with_former_membership(roles: [MemberRole; 3], ends: [u64; 2]) -> Result<Plan, String> {
-        let mut statuses = [(1, ends[0]), (2, ends[1]), (3, 10)]
+    /// Plans a recovery in which survivor 3 has the most complete log, and survivors 1 and 2 still have a former membership.
+    ///
+    /// `roles` are the roles of nodes 1 to 3 in that membership. `last_indexes` are the ends of the logs of nodes 1 and 2.
+    fn with_former_membership(roles: [MemberRole; 3], last_indexes: [u64; 2]) -> Result<Plan, String> {
+        let mut statuses = [(1, last_indexes[0]), (2, last_indexes[1]), (3, 10)]
             .map(|(node, last)| status(node, Role::Follower, (3, last), 0));
         statuses[2].groups[0].membership_index = 10;
-        for (status, own) in statuses[..2].iter_mut().zip(roles) {
-            if own == MemberRole::Witness {
+        for (status, own_role) in statuses[..2].iter_mut().zip(roles) {
+            if own_role == MemberRole::Witness {
                 status.groups[0].set_role(Role::Witness);
             }
             let members = &mut status.groups[0].members;
@@ -330,12 +337,12 @@ mod tests {
     #[test]
     fn survivors_that_can_elect_under_another_membership_are_refused() {
         use MemberRole::{Member, Observer, Witness};
-        for (roles, ends, electable_rival) in [
+        for (roles, last_indexes, electable_rival) in [
             ([Member, Observer, Observer], [9, 9], 1),
             ([Member, Member, Member], [8, 9], 2),
             ([Witness, Member, Member], [9, 9], 2),
         ] {
-            let text = with_former_membership(roles, ends).unwrap_err();
+            let text = with_former_membership(roles, last_indexes).unwrap_err();
             let expected = format!("node {electable_rival} can still be elected");
             assert!(text.contains(&expected), "{text}");
         }
@@ -344,17 +351,17 @@ mod tests {
     #[test]
     fn another_membership_without_a_possible_leader_is_accepted() {
         use MemberRole::{Member, Observer, Witness};
-        for (roles, ends) in [
+        for (roles, last_indexes) in [
             ([Member, Observer, Member], [9, 9]),
             ([Witness, Member, Member], [9, 8]),
         ] {
-            let plan = with_former_membership(roles, ends).unwrap();
+            let plan = with_former_membership(roles, last_indexes).unwrap();
             assert_eq!(plan.lost, [4, 5]);
         }
     }
 
     #[test]
-    fn a_code_is_for_one_plan_only() {
+    fn different_plans_have_different_codes() {
         let one = [status(1, Role::Follower, (3, 9), 0)];
         let other = [status(1, Role::Follower, (3, 10), 0)];
         let code = |statuses| Plan::new(7, &survivors(&[1]), statuses).unwrap().code();

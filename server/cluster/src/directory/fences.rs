@@ -1,7 +1,11 @@
-//! Fences keep two groups from serving under the same name.
+//! Prevents two groups from serving clients under the same name.
 //!
-//! A fence is an entry in a group's own log. After it, the group refuses its former name, or all clients if the fence seals the
-//! group. The directory gives a name to another group only after the former owner has logged its fence.
+//! The directory (the cluster's metadata group) keeps a record of each group, with its name. A node's copy of the records may be
+//! stale, so a changed record alone does not stop a group from serving under its former name.
+//!
+//! The group therefore logs the change itself, in an entry that is called a *fence*. After that entry, the group refuses its former
+//! name. A group that is deleted or being replaced is *sealed*: it refuses all clients. Until the fence is logged, the record lists
+//! it as `pending`, and the directory gives the name to no other group.
 //!
 //! ```text
 //! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
@@ -33,7 +37,8 @@ impl Fencing {
     }
 }
 
-/// Clears the record's pending fence, and carries out a purge that was waiting for it.
+/// Clears the record's pending fence. If the purge (the final removal of a deleted group's data) was waiting for that fence, the
+/// record is marked as purged.
 pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
         Some(pending) if pending.purges => purged(group),
@@ -78,8 +83,10 @@ impl Directory {
             .collect()
     }
 
-    /// Fails if the group clearly has no quorum to log a fence. All other members count as votes, because a record does not say
-    /// which of them are witnesses.
+    /// Fails if the group clearly has no quorum to log a fence.
+    ///
+    /// The record's `other_members` are assumed to vote and to be up, because it does not say which of them are witnesses (voters
+    /// without data).
     pub(super) fn check_quorum(&self, group: &GroupRecord) -> Result<(), Status> {
         let down_nodes = self.down_nodes(group.nodes.iter().copied());
         if 2 * down_nodes.len() < group.nodes.len() + group.other_members.len() {

@@ -1,6 +1,12 @@
-//! The machine's view of free disk space and of disk failures. The public names call free space "room".
+//! Reports the free space and the failures of the disk that holds the store. In method names, "room" is free disk space.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*.
+//! As the disk fills, writes are refused in this order:
+//! 1. requests that add data ([`KvMachine::lacks_room_to_grow`]);
+//! 2. the entries of groups that can commit without this node ([`KvMachine::lacks_room_to_share`]);
+//! 3. all ordinary log entries ([`KvMachine::lacks_room`]);
+//! 4. entries that may free space, in groups that cannot commit without this node ([`KvMachine::lacks_room_for`]).
+//!
+//! A *checkpoint* writes a group's in-memory changes to the store on disk. Until then, the changes are *unstored*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,8 +33,9 @@ impl KvMachine {
         self.lacks_room() && !(self.account().is_needed_by(group) && admits_freeing_commands())
     }
 
-    /// Whether the disk is full or nearly so. Commands that free space are then still accepted, but only in a group in which every
-    /// quorum includes a voter with a full disk. The condition clears by itself once there is free space.
+    /// Whether the disk is too full for ordinary log entries. The condition clears by itself once there is free space.
+    ///
+    /// Commands that free space are still accepted in a group that has no quorum without a voter whose disk is full.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }
@@ -44,7 +51,8 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether half of the disk space that is set aside for deletions is used.
+    /// Whether the disk is too full for the entries of groups that can commit without this node. Half of the space that is set
+    /// aside for deletions is then used.
     #[doc(hidden)]
     pub fn lacks_room_to_share(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
@@ -63,8 +71,10 @@ impl KvMachine {
         self.inner.store.device().check_again();
     }
 
-    /// Checks for reads that hang or fail; call it every 200 ms. Returns the groups whose leadership should move to another
-    /// member.
+    /// Checks for reads that hang or fail, and returns the groups whose leadership should move to another member. Call it every
+    /// 200 ms.
+    ///
+    /// `other_leader` returns a group's leader, unless that is this node.
     #[doc(hidden)]
     pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
         let device = self.inner.store.device();
@@ -78,7 +88,7 @@ impl KvMachine {
         self.inner.store.device().is_failing()
     }
 
-    /// Repeats a call whose error would stop the node, while that error is transient.
+    /// Repeats `call` for as long as it fails with a transient error. It is meant for calls whose error would stop the node.
     pub(crate) fn retry_on_shortage<T>(
         &self,
         call: impl FnMut() -> Result<T, KvError>,
@@ -86,8 +96,7 @@ impl KvMachine {
         self.inner.store.space.retry_on_shortage(call)
     }
 
-    /// Waits until at least half of the safety margin is free. That margin is the disk space that ordinary log entries must leave
-    /// free.
+    /// Waits until at least half of the reserve is free. The reserve is the disk space that ordinary log entries must leave free.
     pub(crate) fn wait_for_reserve(&self) -> Result<(), KvError> {
         let space = &self.inner.store.space;
         Ok(space.retry_while_full(|| space.check_reserve())?)
@@ -98,8 +107,8 @@ impl KvMachine {
         self.inner.store.space.pause()
     }
 
-    /// Makes all calls that wait for disk space fail from now on, because the node is stopping. The Raft log has the unstored
-    /// entries.
+    /// Makes all calls that wait for disk space fail from now on, because the node is stopping. No change is lost, because the Raft
+    /// log still has the entries of the unstored changes.
     pub fn stop_waiting(&self) {
         self.inner.store.space.stop_waiting();
     }

@@ -1,4 +1,4 @@
-//! Verifies and parses a tree's manifest, the file in which the LSM library lists its tables and value files.
+//! Verifies and parses the manifest of an LSM tree: the file in which the `lsm_tree` library lists the tree's other files.
 //!
 //! The library writes a checksum of each manifest, but never verifies it. A damaged manifest can make it delete tables as
 //! unreferenced, or exhaust the memory.
@@ -19,7 +19,7 @@ use super::tree::{TABLES, VALUES};
 use crate::contain::contain;
 use crate::error::StoreError;
 
-/// The file that names the current manifest: its number u64, its XXH3 u128, and a zero byte.
+/// The file that names the current manifest. It holds the manifest's number (`u64`), its XXH3 checksum (`u128`), and a zero byte.
 pub(super) const CURRENT: &str = "current";
 
 /// Checks the manifest of the tree in `dir`. If [`CURRENT`] is missing or too short, nothing is checked, and the library handles
@@ -35,7 +35,7 @@ pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
     decode(dir, &manifest).map_err(|error| StoreError::from(error).at(dir))
 }
 
-/// Makes [`CURRENT`] name this manifest, durably.
+/// Durably makes manifest `number` the current one. Does nothing if [`CURRENT`] is missing or too short.
 pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), StoreError> {
     if read_current(dir)?.is_none_or(|(current, _)| current == number) {
         return Ok(());
@@ -81,6 +81,7 @@ fn read_current(dir: &Path) -> Result<Option<(u64, u128)>, StoreError> {
 /// file        id u64, kind of checksum u8, XXH3 u128
 /// ```
 fn decode(dir: &Path, manifest: &[u8]) -> lsm_tree::Result<Vec<ListedFile>> {
+    // `sfa` reads the container format of a manifest: named sections with a table of contents (`toc`).
     let archive = sfa::Reader::from_reader(&mut Cursor::new(manifest))?;
     let section = |name: &[u8]| {
         let found = archive.toc().section(name);
@@ -118,14 +119,14 @@ pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTE
     from.read_exact(&mut bytes).map(|()| bytes)
 }
 
-/// Runs library code that may panic on damaged files. A panic counts as damage.
+/// Runs library code that may panic on damaged files. `contain` catches the panic, which is then reported as a damaged file.
 pub(super) fn catch_panic<T, E: Into<StoreError>>(
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, StoreError> {
     contain(call).map_err(invalid)?.map_err(Into::into)
 }
 
-/// Returns an error that counts as damage.
+/// Returns the error for a damaged file.
 pub(super) fn invalid(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StoreError {
     storage_error(io::Error::new(ErrorKind::InvalidData, what))
 }

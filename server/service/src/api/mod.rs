@@ -18,7 +18,9 @@ mod tests;
 
 type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// Returns how long a call may wait for other nodes: slightly less than the client's timeout ("patience"), or else a default.
+/// Returns how long a call may wait for other nodes.
+///
+/// `patience` is slightly less than the timeout that the client has sent. A default applies if it has sent none.
 fn call_timeout<T>(request: &tonic::Request<T>) -> std::time::Duration {
     crate::groups::convert::patience(request.metadata())
         .unwrap_or(crate::operations::OPERATION_TIMEOUT)

@@ -1,4 +1,7 @@
-//! Finds the group ids that occur in the backup bucket. The directory (the group that lists all groups) must not assign them again.
+//! Finds the group ids that occur in the backup bucket, so that no new group gets one of them.
+//!
+//! Group ids are assigned by the directory, the Raft group that holds a record of each node and group. A directory that was rolled
+//! back to an earlier state no longer knows the latest ids, but the bucket still has their backups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +23,8 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the first group id that the bucket does not use.
 pub(super) struct Ids {
-    /// Whether the node was enrolled at its start. An empty bucket may then be a folder that is not mounted yet.
+    /// Whether the node already belonged to a directory ("was enrolled") at its start. The bucket should then have copies of the
+    /// records, so an empty bucket may be a folder that is not mounted yet.
     expects_records: bool,
     state: Mutex<IdState>,
 }
@@ -61,7 +65,7 @@ impl UsedIds for Shipper {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
         Box::pin(async move {
             if self.ids.state.lock().unused.is_none() {
-                // A failure is counted and logged.
+                // `open` lists the bucket, which leads to `Ids::learn`. It counts and logs its own failure.
                 drop(timeout(LISTING_TIMEOUT, self.open()).await);
             }
             let mut state = self.ids.state.lock();

@@ -17,7 +17,8 @@ pub struct EtcdMember {
     pub name: String,
     /// The member's client URLs in the member list.
     pub client_urls: Vec<String>,
-    /// Further addresses of the API, beside the one in [`Config`](super::Config). An entry for that address sets its scheme.
+    /// Further addresses of the API, beside the one in [`Config`](super::Config). If the list repeats that address, the entry
+    /// decides whether it uses TLS.
     pub listeners: Vec<Listen>,
     /// The addresses that serve metrics and health checks.
     pub metrics: Vec<Listen>,
@@ -38,7 +39,7 @@ pub struct EtcdMember {
     /// Whether the JSON gateway is disabled.
     #[doc(hidden)]
     pub lacks_gateway: bool,
-    /// The addresses of the API that serve neither gRPC nor the console's calls.
+    /// The addresses of the API that serve neither gRPC nor the calls of the web console.
     #[doc(hidden)]
     pub http_only: Vec<Listen>,
     /// The peer listeners, which replace the one in `Config`.
@@ -75,7 +76,7 @@ pub struct TlsPolicy {
     pub refuses_tls13: bool,
     /// The allowed cipher suites of TLS 1.2, by their IANA names. An empty list is no restriction.
     pub cipher_suites: Vec<String>,
-    /// The names of the admitted clients.
+    /// The common names and hosts that are allowed in a client's certificate.
     #[doc(hidden)]
     pub clients: HostCheck,
 }

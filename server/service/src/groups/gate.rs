@@ -2,7 +2,11 @@
 //!
 //! It finds the group, applies the admission checks, proposes the write or runs the read, and fills in the response header.
 //!
-//! In the names of methods, to "ask" is to query the local state machine, and a "barrier" is the wait for a read index.
+//! The admission checks are the rate limits, concurrency limits and memory budgets that protect the node. Each group's requests
+//! wait in several queues (*lanes*), one for each kind of work, so that one kind does not delay another.
+//!
+//! The methods whose names begin with `ask` query the local state machine. A *read barrier* waits until the local replica has
+//! applied the group's read index.
 
 pub(crate) mod call;
 mod counting;
@@ -53,7 +57,7 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub struct Gate<B> {
     backend: Arc<B>,
-    /// The name by which a call has chosen its group. It is set only in the clone of the gate that serves that call.
+    /// The group name that the client has used, if any. It is set only in the clone of the gate that serves that client's call.
     chosen: Option<Arc<str>>,
     /// The node's rate limits, concurrency limits and memory budgets.
     pub(crate) admission: Arc<Admission>,
@@ -132,7 +136,7 @@ impl<B: Backend> Gate<B> {
         &self.admission.tenants
     }
 
-    /// Returns the admission state of one group, which is called a tenant there.
+    /// Returns the admission state of one group. The admission code calls a group a tenant.
     pub fn tenant(&self, group: GroupId) -> Arc<Tenant> {
         let tenant = self
             .admission
@@ -142,7 +146,7 @@ impl<B: Backend> Gate<B> {
         tenant
     }
 
-    /// Waits until the group's rate limit admits a request of this size, and returns its permit ("ticket").
+    /// Waits until the group's rate limit admits a request of this size, and returns the request's permit.
     pub async fn ticket(
         &self,
         group: GroupId,
@@ -151,7 +155,7 @@ impl<B: Backend> Gate<B> {
         bytes: usize,
     ) -> Result<Permit<'_>, BackendError> {
         let tenant = self.tenant(group);
-        // A lane is a queue for one kind of request. Unknown senders share the lane `Strangers`.
+        // Senders that are not users of the group share the lane `Strangers`.
         let lane = match kind {
             _ if self.is_unknown_sender(&tenant, group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,
@@ -206,7 +210,8 @@ impl<B: Backend> Gate<B> {
         Ok((call.group, call.credentials.clone()))
     }
 
-    /// Fails if the local replica is stopped for good ("sealed"), or if the client requires a leader and the group has none.
+    /// Fails if the cluster's records have permanently stopped ("sealed") the local replica, or if the client requires a leader and
+    /// the group has none.
     fn check_can_serve(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
         if self
             .node()
@@ -277,9 +282,11 @@ impl<B: Backend> Gate<B> {
         }
         let max_bytes = self.settings().max_request_bytes;
         let command = encode_within(caller, request, max_bytes).map_err(refused)?;
+        // Records the end of the admission stage in the request's timeline.
         permit.stamp(&[Stage::Admission]);
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
+            // `addressed` adds the group name that the client has used, so that the group can refuse it after a rename.
             let outcome = self
                 .propose_command(group, self.addressed(command), &permit, &expensive_permit)
                 .await;
@@ -291,12 +298,13 @@ impl<B: Backend> Gate<B> {
             outcome.result
             && !matches!(from, Credentials::None)
         {
-            // The sender was identified by stale access rules.
-            // This node has applied the new rules since, and the request has had no effect, so it is proposed again.
+            // The command identified its sender by stale access rules, and has had no effect. This node has now applied the new
+            // rules, so it identifies the sender again and repeats the proposal.
             let caller = self.caller(group, from).await?;
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
         }
+        // Fails if the group no longer had the client's name for it when it applied the command.
         self.check_outcome(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
         let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
@@ -335,7 +343,7 @@ impl<B: Backend> Gate<B> {
         self.ask_in(thread_permit, None, group, ask).await
     }
 
-    /// Loads a group, and returns whether this member has the alarm CORRUPT in it.
+    /// Loads a group, and returns whether etcd's CORRUPT alarm is raised for this member of it.
     pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
         drop(self.load(group).await);
         self.backend.machine().is_corrupt(group)
@@ -396,8 +404,8 @@ impl<B: Backend> Gate<B> {
 
     /// Checks the sender's permission for a request that does not go through the log, and returns the request's group.
     ///
-    /// A request that needs `root` is refused if the replica does not know the group's users: on a witness,
-    /// or while it awaits its state.
+    /// A request that needs `root` is refused if the replica does not know the group's users. That is the case on a witness (a
+    /// voter without data), and on a replica that still awaits its state.
     pub async fn admit<T: Sync>(
         &self,
         request: &Request<T>,
@@ -405,6 +413,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<GroupId, Status> {
         let (group, from) = self.sender(request)?;
         match self.backend.check_local(group) {
+            // Without a usable local replica, the group's users are unknown.
             Err(error) if need == Need::Root => return Err(error.into()),
             Err(error) if error.is_absence() => return Err(error.into()),
             Ok(_) | Err(_) => {}
@@ -448,6 +457,7 @@ impl<B: Backend> Gate<B> {
         let has_reached_quota = is_at_quota(self.backend.machine().bytes_now(group), quota);
         has_reached_quota
             || self.lacks_disk(group)
+            // A member that is short of memory asks the group to stop growing.
             || self.admission.growth.stop_of(group).is_some()
     }
 
@@ -465,8 +475,7 @@ impl<B: Backend> Gate<B> {
     /// Whether a request that adds data is accepted.
     ///
     /// A small request may exceed the quota by up to a sixteenth. A client such as a Kubernetes API server writes a key before it
-    /// compacts,
-    /// so a full group would otherwise stay full until an operator compacts it.
+    /// compacts, so a full group would otherwise stay full until an operator compacts it.
     fn has_space_for(&self, group: GroupId, request: &command::Request) -> bool {
         if !self.is_full(group) {
             return true;
@@ -493,6 +502,7 @@ impl<B: Backend> Gate<B> {
                 return Ok(needed);
             }
         }
+        // After the barrier, this also checks that the group has not been renamed or deleted.
         self.fenced_barrier(group).await
     }
 
@@ -505,8 +515,8 @@ impl<B: Backend> Gate<B> {
         self.ask_on(Lane::Background, group, ask).await
     }
 
-    /// As [`Self::ask`], with the threads and the rate limit of one lane (kind of work).
-    /// A large range thus delays no get and no watch of its group.
+    /// As [`Self::ask`], with the threads and the rate limit of one lane. A large range read thus delays neither the single-key
+    /// reads nor the watches of its group.
     pub(crate) async fn ask_on<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -514,7 +524,7 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
-        // A request of any other lane has already waited for its permit, which may still hold that lane's queue.
+        // A request in any other lane has already waited for the rate limit, and its permit may still block that lane's queue.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
@@ -564,6 +574,8 @@ impl<B: Backend> Gate<B> {
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
                     weak_reservation.strong_count() > 0 && partial.add(bytes)
+                // The callback has stopped the read. The inner `Err` holds the number of bytes to wait for before the next
+                // attempt, or the refusal if the response can never fit.
                 }) {
                     Err(KvError::Interrupted) => {
                         Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))
@@ -669,7 +681,7 @@ fn classify(request: &command::Request) -> (Kind, usize) {
     (Kind::Write(call), request.encoded_len())
 }
 
-/// Returns the approximate size of a transaction in memory. Each of its parts is far larger there than on the wire.
+/// Returns the approximate size of a transaction in memory. Each comparison and operation is far larger there than on the wire.
 pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
     fn parts(txn: &TxnRequest) -> usize {
         let ops = txn
@@ -718,7 +730,7 @@ fn may_add_data(request: &command::Request) -> bool {
     }
 }
 
-/// Whether a member refuses this request while it has the alarm CORRUPT, as in etcd.
+/// Whether a member refuses this request while its CORRUPT alarm is raised, as in etcd.
 fn is_refused_if_corrupt(request: &command::Request) -> bool {
     match request {
         command::Request::Put(_)
@@ -739,8 +751,9 @@ fn is_refused_if_corrupt(request: &command::Request) -> bool {
 
 /// Returns the error for an outcome that does not match its request.
 ///
-/// The outcome is unknown if this node has installed a snapshot instead of applying the entry. It is omitted if it is too large.
-/// Any other mismatch is a bug in the backend.
+/// - `Skipped`: this node has installed a snapshot instead of applying the entry, so the outcome is unknown.
+/// - `Unanswered`: the request has taken effect, but its response is too large.
+/// - Any other mismatch is a bug in the backend.
 fn mismatch_error(group: GroupId, response: &Response) -> Status {
     match response {
         Response::Skipped => return BackendError::Timeout.into(),

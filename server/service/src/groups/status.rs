@@ -60,10 +60,11 @@ fn auth_code(refusal: AuthRefusal) -> Code {
 pub fn failed(error: &KvError) -> Status {
     let code = match error {
         KvError::Refused(refusal) => return refused(*refusal),
-        // These errors, and a store error that `passes`, are transient and can be frequent, so they are not logged.
+        // These errors are transient and can be frequent, so they are not logged.
         KvError::BeingRemoved(_) | KvError::BeingRestored(_) | KvError::Behind { .. } => {
             return Status::unavailable(error.to_string());
         }
+        // `passes` means that the store's error is transient too.
         KvError::Store(store) if store.passes() => return Status::unavailable(error.to_string()),
         error if error.is_damage() => {
             return Status::unavailable(format!(

@@ -3,10 +3,14 @@
 //! ```text
 //! client ─▶ this node: its own access rules ─▶ tunnel on the Raft port ─▶ member: its own access rules ─▶ the service
 //! ```
-//! A node that is enrolled in the directory forwards every call for any group of the cluster ([`route`]). Any other node takes
-//! its routes from the memberships that it knows. Forwarding matters because etcd's clients rotate through their endpoints, and
-//! do not retry a write. Without it, one endpoint in three that has failed, is a witness, or has lost the group would fail a
-//! third of the writes.
+//! Forwarding matters because etcd's clients rotate through their endpoints, and do not retry a write. Suppose that one of three
+//! endpoints has a failed disk, or lacks the group's data. Without forwarding, a third of the writes would fail.
+//!
+//! The directory is the Raft group that holds the cluster's metadata. A node that has joined it ("is enrolled") has a copy of its
+//! records, and forwards calls for any group of the cluster ([`route`]). Any other node finds the members in its own replicas.
+//!
+//! A call is *offered* to one member after another, until one accepts it. Each member accepts or declines by its [`Fitness`],
+//! which says how well its replica can serve the call.
 //!
 //! Invariants:
 //! - A call gains no rights. It carries the client's certificate chain and tokens, and never an identity of the node.
@@ -17,9 +21,6 @@
 //! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
 //! - A slow client cannot stall a shared tunnel ([`relay`]).
 //! - Oversized request headers cannot end a shared tunnel ([`offer`]).
-//!
-//! The directory is the Raft group that holds the cluster's metadata, and each enrolled node has a copy of its records. A
-//! replica's [`Fitness`] says how well it can serve a call. A witness is a member that votes but stores no data.
 
 mod envelope;
 mod hosting;
@@ -61,12 +62,13 @@ use crate::methods::Method;
 
 /// The response header of a member that has declined a forwarded call without any effect.
 const DECLINED: &str = "multiraft-declined";
-/// In a response, this header means that the member would accept the call as a last resort. In a request, it means that no member
-/// is [`Fitness::Fit`].
+/// In a response, this header means that the member has declined, but would accept the call if no other member does. In a request,
+/// it means that this has happened: no member is [`Fitness::Fit`].
 const LAST_RESORT: &str = "multiraft-leaderless";
 /// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to [`Fitness::Waiting`].
 const SICK: &str = "multiraft-sick";
-/// Sent with [`LAST_RESORT`] and [`SICK`] by a [`Fitness::FullLeader`]. Earlier releases treat that member as sick.
+/// Sent with [`LAST_RESORT`] and [`SICK`] by a leader whose disk is full ([`Fitness::FullLeader`]). Earlier releases ignore this
+/// header, and treat the member as [`Fitness::Sick`].
 const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the local replica to finish its log replay before it is forwarded. Most replays take one round trip.
 const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
@@ -85,7 +87,8 @@ pub(crate) struct Forwarder {
     /// The service for the calls that other nodes make on their own behalf.
     pub peer_service: Router,
     has_peer_tls: bool,
-    /// The cached members of all groups whose data is on other nodes, and the time of the listing. A listing visits every group.
+    /// The members of all groups whose data is on other nodes, and when they were listed. The list is cached because building it
+    /// visits every group.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
     /// The client certificate chains of recent calls from peers.
     verified_chains: Mutex<hosting::VerifiedChains>,
@@ -138,8 +141,9 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
-    /// Resolves the group and credentials of an identified client's call, and attaches the group's counters. Returns `None` on an
-    /// error, which the handler reports.
+    /// Finds the group and the credentials of a call, and stores them in the request. The group's counters are attached to `open`.
+    ///
+    /// Returns `None` on an error. The call's handler then meets the same error, and reports it.
     pub fn resolve<B>(
         &self,
         request: &mut Request<B>,
@@ -147,6 +151,7 @@ impl Forwarder {
     ) -> Option<Arc<ResolvedCall>> {
         let gate = &self.node.gate;
         let call = with_metadata(request, |metadata, extensions| {
+            // The empty callback leaves the auditing of a refusal to the handler.
             gate.resolve(metadata, extensions, || {})
         })
         .ok()?;
@@ -157,7 +162,9 @@ impl Forwarder {
         Some(call)
     }
 
-    /// Returns the future that calls to etcd's API must await first, if the node is an etcd member that has just started.
+    /// Returns a future that completes when this node has first caught up with its group. Calls to etcd's API must await it.
+    ///
+    /// Returns `None` unless the node acts as an etcd member and has just started.
     pub fn startup_wait(&self) -> Option<impl Future<Output = ()> + use<>> {
         let gate = self
             .node
@@ -198,7 +205,8 @@ impl Forwarder {
         let (mut target, mut are_records_current) = (Some(target), false);
         while let Some(current_target) = &target {
             match current_target {
-                // The directory has no such group. Serve the call locally, which reports that error.
+                // The directory has no such group. The local service reports that error, unless the name could belong to a
+                // local replica that has no record yet.
                 ForwardTarget::Unknown if are_records_current => {
                     self.check_all_recorded()?;
                     break;
@@ -216,6 +224,7 @@ impl Forwarder {
                     .map_err(|status| upload_error.or(status))?
                 {
                     OfferOutcome::Accepted(response) => {
+                        // The relayed response counts against this group's limits. Id 0 stands for an unknown group.
                         let charged_to =
                             (&*self.node.gate.admission, route.id.unwrap_or(GroupId(0)));
                         return relay::relay(
@@ -228,6 +237,7 @@ impl Forwarder {
                     }
                     OfferOutcome::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
                     OfferOutcome::Local => {
+                        // Fails if the stream's unknown group name could belong to a local replica without state.
                         self.check_stream(route, method)?;
                         break;
                     }
@@ -237,7 +247,7 @@ impl Forwarder {
             target = self.route(&mut request, method, protocol)?;
             offer.head = request.into_parts().0;
         }
-        // The node's log or store has failed.
+        // The node is "fenced" after its log or store has failed. The flag tells the client that another node can serve the call.
         if self.node.host.metrics().fenced.get() != 0 {
             return Err(with_flag(BackendError::Fenced.into(), ELSEWHERE));
         }

@@ -10,10 +10,12 @@ use tonic::{Code, Status};
 use super::Operations;
 
 impl Operations {
-    /// Submits a request to the directory's leader.
-    /// If it gives a group a new port, this node first checks that it can open that port. The directory does not know which ports
-    /// other programs use.
+    /// Submits a request (an `Order`) to the directory's leader.
+    ///
+    /// If the request gives a group a new port, this node first checks that it can open that port. The directory does not know
+    /// which ports other programs use.
     pub async fn change_directory(&self, order: Order) -> Result<Changed, Status> {
+        // Fails if this node has not joined a directory.
         self.agent.cluster()?;
         let policy = match &order {
             Order::CreateGroups(request) => request.policy,
@@ -34,7 +36,9 @@ impl Operations {
         &self,
         request: ListGroupsRequest,
     ) -> Result<ListGroupsResponse, Status> {
+        // Fails if this node has not joined a directory.
         self.agent.cluster()?;
+        // `confirm` waits until the local copy (the catalog) has all acknowledged changes.
         let confirmed = self.agent.confirm().await;
         let catalog = self.node.gate.backend().catalog();
         // A copy that may be stale cannot prove that a group does not exist.

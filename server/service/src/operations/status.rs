@@ -49,6 +49,7 @@ impl Operations {
             [group] => self.revision(group).await,
             _ => None,
         };
+        // The disk usage of the log that all groups share.
         let space = self.node.log_space().await;
         let ports = self.node.gate.backend().ports();
         let api_statuses = groups.iter().map(|group| {
@@ -90,11 +91,12 @@ impl Operations {
             groups: api_statuses.collect(),
             peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
+            // `judge` evaluates the node's health rules now.
             condition: NodeCondition::from(self.node.judge().condition()).into(),
         })
     }
 
-    /// Returns the revision of a replica that has its state.
+    /// Returns the group's current revision, or `None` if the local replica is not ready.
     /// It waits only briefly for a group that is loading, or for a slow disk.
     async fn revision(&self, group: GroupId) -> Option<i64> {
         let polling = async {
@@ -111,6 +113,7 @@ impl Operations {
 
     /// Converts the log's disk usage for the API.
     pub fn log_status(&self, space: &LogSpace) -> LogStatus {
+        // The group with the most live bytes in the oldest log file "pins" that file. Id 0 means that there is no such group.
         let (GroupId(pinned_by), pinned_bytes) = space.pinned_by.unwrap_or((GroupId(0), 0));
         LogStatus {
             file_bytes: space.file_bytes,
@@ -139,7 +142,7 @@ impl Operations {
     }
 }
 
-/// Adds the id of a missing group to an error's metadata, so that `group leave` can be repeated by name.
+/// Adds the id of a missing group to an error's metadata. A repeated `group leave NAME` needs the id after the replica is gone.
 fn with_group_id(group: GroupId, mut refusal: Status) -> Status {
     let metadata = refusal.metadata_mut();
     metadata.insert(GROUP_METADATA, group.0.into());

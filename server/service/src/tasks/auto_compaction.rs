@@ -24,8 +24,8 @@ const SAMPLES_PER_RETENTION: u32 = 10;
 /// The minimum time between two samples.
 const MIN_PERIOD: Duration = Duration::from_millis(100);
 /// The time between two samples if the retention is a number of revisions.
-const COUNT_PERIOD: Duration = Duration::from_secs(300);
-/// The longest time until a new policy is noticed.
+const PERIOD_FOR_REVISION_COUNT: Duration = Duration::from_secs(300);
+/// The maximum time between two checks for a changed retention setting.
 const POLICY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of groups that are compacted concurrently.
 const MAX_CONCURRENT: usize = 32;
@@ -35,10 +35,11 @@ const FIRST_REVISION: i64 = 1;
 /// The sampled revisions of one group, beginning with the oldest sample that is still needed.
 #[derive(Debug, Default)]
 struct RevisionSamples {
+    /// The time and the revision of each sample.
     samples: VecDeque<(Instant, i64)>,
     /// The revision up to which this task has compacted the group.
     compacted: i64,
-    /// The retention and the time of the last sample.
+    /// The retention that applied at the last sample, and the time of that sample.
     last: Option<(Retention, Instant)>,
 }
 
@@ -46,7 +47,7 @@ impl RevisionSamples {
     /// Records a sample. Returns the revision up to which the group should be compacted, if that has advanced.
     fn sample(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
         if revision < self.compacted || self.samples.back().is_some_and(|last| revision < last.1) {
-            *self = Self::default(); // the id belongs to a new group
+            *self = Self::default(); // the revision has fallen, so a new group has taken over this id
         }
         let first_kept = match retention {
             Retention::Revisions(kept) => revision - kept,
@@ -76,9 +77,9 @@ pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let period = |retention| match retention {
         Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_PERIOD),
-        Retention::Revisions(_) => COUNT_PERIOD,
+        Retention::Revisions(_) => PERIOD_FOR_REVISION_COUNT,
     };
-    compact_each(gate, default, period).await;
+    compaction_loop(gate, default, period).await;
 }
 
 /// Returns the retention of a group, or `None` if all history is kept.
@@ -96,7 +97,7 @@ fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention>
 }
 
 /// The loop of [`compact_by_policy`]. `period` gives the time between two samples for a retention.
-async fn compact_each<B: Backend>(
+async fn compaction_loop<B: Backend>(
     gate: Gate<B>,
     default: Option<Retention>,
     period: impl Fn(Retention) -> Duration,
@@ -106,6 +107,7 @@ async fn compact_each<B: Backend>(
     loop {
         tokio::time::sleep(pause.min(POLICY_PERIOD)).await;
         pause = default.map_or(POLICY_PERIOD, &period);
+        // Without a default, only the cluster's records can set a retention. A node that is not enrolled has no records.
         if default.is_none() && !backend.records().is_enrolled() {
             continue;
         }
@@ -169,14 +171,14 @@ mod tests {
     use crate::groups::testing::{GROUPS, GroupOfOne};
 
     #[test]
-    fn what_was_new_so_long_ago_is_where_history_begins() {
-        let mut known = RevisionSamples::default();
+    fn compacts_up_to_the_revision_of_one_retention_period_ago() {
+        let mut samples_of_group = RevisionSamples::default();
         let start = Instant::now();
         let kept = Retention::Time(Duration::from_secs(10));
         let mut at = |seconds, revision| {
-            let first = known.sample(kept, start + Duration::from_secs(seconds), revision);
+            let first = samples_of_group.sample(kept, start + Duration::from_secs(seconds), revision);
             if let Some(first) = first {
-                known.compacted = first;
+                samples_of_group.compacted = first;
             }
             first
         };
@@ -200,15 +202,16 @@ mod tests {
             let put = gate.propose::<PutResponse>(GROUPS[0], &Credentials::None, put);
             put.await.unwrap();
         }
-        let compacting = tokio::spawn(compact_each(
+        let compacting = tokio::spawn(compaction_loop(
             gate.clone(),
             Some(Retention::Revisions(3)),
             |_| Duration::from_millis(1),
         ));
+        // The newest revision is 10, so a retention of 3 compacts up to revision 7. Wait until reading from revision 6 fails.
         let machine = gate.backend().machine();
         while machine
             .changes_now(GROUPS[0], 6)
-            .is_none_or(|told| told.is_ok())
+            .is_none_or(|changes| changes.is_ok())
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }

@@ -1,8 +1,12 @@
 //! Sends health checks to peers, and draws conclusions from their outcomes.
 //!
-//! A health check and its response are padded, so each needs several packets. After a failed check, the node sends a minimal
-//! probe. A path is **lossy** if it passes the probes and none of the checks. Without that test: 1. a wrong MTU drops large
-//! packets; 2. each new connection succeeds, and carries a few heartbeats; 3. the node counts as healthy, but serves no call.
+//! A *health check* and its response are padded, so each needs several packets. After a failed check, the node sends a minimal
+//! request, the *probe*. The network path to a peer is *lossy* if the probes succeed but the health checks keep failing.
+//!
+//! Without the padding, this failure would go unnoticed:
+//! 1. A wrong MTU drops large packets.
+//! 2. Each new connection succeeds, and carries a few heartbeats.
+//! 3. The node counts as healthy, but serves no call.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,7 +62,7 @@ pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
     }
 }
 
-/// The peers that are being checked. The map is empty on a node without trouble.
+/// The peers that are being checked. Checks are sent only after a sign of trouble, so the map is normally empty.
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
@@ -79,7 +83,7 @@ struct Peer {
 #[derive(Debug, Default, Clone, Copy)]
 struct Failure {
     /// The number of further health checks that have failed, each after a successful probe.
-    rounds: u32,
+    lossy_rounds: u32,
     /// The number of probes that have failed in a row.
     failed_probes: u32,
 }
@@ -123,13 +127,13 @@ impl Peers {
         match (&mut peer.failure, peer.check) {
             (None, _) => peer.failure = Some(Failure::default()),
             (Some(failure), CheckKind::Health) => {
-                failure.rounds = failure.rounds.saturating_add(1);
+                failure.lossy_rounds = failure.lossy_rounds.saturating_add(1);
                 failure.failed_probes = 0;
             }
             (Some(failure), CheckKind::Probe) => {
                 failure.failed_probes = failure.failed_probes.saturating_add(1);
                 if failure.failed_probes >= MAX_FAILED_PROBES {
-                    failure.rounds = 0;
+                    failure.lossy_rounds = 0;
                 }
             }
         }
@@ -158,8 +162,10 @@ impl Peers {
 
     /// Checks the connected `suspects` (the nodes with a voter that makes no progress), and each peer whose path may be lossy.
     ///
-    /// Such a path is still checked after the trouble that exposed it has ended. Otherwise: 1. an unready node gets no calls;
-    /// 2. no call fails; 3. the node becomes ready again.
+    /// A lossy path is still checked after the failed calls that exposed it have ended. Otherwise:
+    /// 1. This node reports that it is not ready, and so gets no calls.
+    /// 2. No call fails, so the path is no longer checked.
+    /// 3. The node reports that it is ready again, although the path is still lossy.
     pub fn check_suspects(
         &mut self,
         context: StepContext,
@@ -207,17 +213,19 @@ impl Peers {
         self.select_peers(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
-    /// Whether a peer reports an unhealthy disk, or has not been checked yet.
+    /// Whether a peer reports an unhealthy disk, or has not been checked yet. Its disk could then explain why its replicas make no
+    /// progress. Returns false for a peer that has failed to respond.
     pub fn may_be_unhealthy(&self, node: NodeId) -> bool {
         let has_failed = self.0.get(&node).is_some_and(|peer| peer.failure.is_some());
         !has_failed && !self.healthy().contains(&node)
     }
 
+    /// Returns the peers whose path is lossy.
     pub fn lossy(&self) -> BTreeSet<NodeId> {
-        self.select_peers(|peer| peer.failure.is_some_and(|it| it.rounds >= LOSSY_ROUNDS))
+        self.select_peers(|peer| peer.failure.is_some_and(|it| it.lossy_rounds >= LOSSY_ROUNDS))
     }
 
-    /// Whether this node and the responding peers are a minority, in which no peer knows a leader.
+    /// Whether this node is isolated: it and the peers that respond are a minority, and none of those peers knows a leader.
     pub fn is_alone(&self) -> bool {
         2 * self.responses().count() < self.0.len()
             && !self
@@ -249,9 +257,13 @@ impl Peers {
 mod tests {
     use super::*;
 
-    /// The nodes from 2 on know the leader of group 7 (`L`), only other leaders (`o`) or none (`-`), are of an older release
-    /// (`?`), or are silent (`.`).
-    fn asked(kinds: &str) -> Peers {
+    /// Returns the state after one health check of nodes 2, 3 and so on. Each character gives the outcome for one node:
+    /// - `L`: the node knows the leader of group 7.
+    /// - `o`: it knows only the leaders of other groups.
+    /// - `-`: it knows no leader.
+    /// - `?`: it runs an older release, which reports no health.
+    /// - `.`: it does not respond.
+    fn peers_after_check(kinds: &str) -> Peers {
         let mut peers = Peers::default();
         let nodes = (2..9).filter_map(NodeId::new).take(kinds.len()).collect();
         peers.send_requests(Duration::ZERO, &nodes, &mut Vec::new());
@@ -282,7 +294,7 @@ mod tests {
             ("?", 0, false),
         ] {
             let found =
-                asked(kinds).any_knows_leader(GroupId(7), &members, Duration::from_secs(age));
+                peers_after_check(kinds).any_knows_leader(GroupId(7), &members, Duration::from_secs(age));
             assert_eq!(found, want, "{kinds}");
         }
     }
@@ -298,13 +310,15 @@ mod tests {
             ("?...", false),
             ("--..", false),
         ] {
-            assert_eq!(asked(kinds).is_alone(), want, "{kinds}");
+            assert_eq!(peers_after_check(kinds).is_alone(), want, "{kinds}");
         }
     }
 
     #[test]
-    fn only_a_path_that_keeps_passing_probes_and_failing_questions_is_lossy() {
+    fn a_path_is_lossy_if_probes_succeed_and_health_checks_keep_failing() {
         let node = NodeId::new(2).expect("not 0");
+        // Each character is one request: `+` gets a response, and `-` gets none. A probe follows each failure, and a health check
+        // follows each success.
         for (outcomes, want) in [
             ("-----", false),
             ("-+-+", false),

@@ -1,10 +1,9 @@
 //! Migrates an earlier release's store to the current format, one group at a time.
 //!
+//! The old store is one database for all groups. The new store has one LSM tree for each group.
+//!
 //! The old database stays complete until all groups are copied. After an interruption, the next start skips each group whose new
 //! tree already has the state that the old database records.
-//!
-//! A *head* is the row of a change without its long value, which has a row of its own. The *summary* is the row with a group's
-//! applied index, revisions, checksums and totals.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -25,11 +24,11 @@ const TREE_BYTES: u64 = 32 << 10;
 /// An upper bound for the disk space of a row's key and index entries.
 const ROW_BYTES: u64 = 128;
 
-/// A row of the keyspace `groups`.
+/// The state of a group according to its row in the old database's keyspace `groups`.
 #[derive(Clone, Copy)]
 enum Row {
     Present(GroupState),
-    /// The group's state was being replaced.
+    /// The group's state was being replaced, so there is nothing to copy.
     Emptied,
     Damaged,
 }
@@ -94,6 +93,7 @@ fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
 
 /// Whether an earlier, interrupted migration has already copied this group.
 fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
+    // The summary is the row with a group's applied index, revisions, checksums and totals.
     let found = store.view(group).and_then(|view| view.summary());
     store.close(group);
     matches!((row, found), (Row::Present(state), Ok(Some(found))) if found.state == state)
@@ -115,7 +115,7 @@ fn check_free_space(
     {
         return Ok(());
     }
-    // The old files may be mostly garbage, so only the live rows count.
+    // The old files may be mostly garbage, so only the live rows count. A row's `Head` gives the size of its change.
     for (group, _) in uncopied {
         let rows = legacy.revisions.prefix(row_key(*group, &[]));
         let rows = rows.map_while(|row| Head::decode(&row.value().ok()?.to_vec().into()));
@@ -168,6 +168,7 @@ fn copy_rows(
         for row in keyspace.prefix(&prefix) {
             let (whole_key, mut value) = row.into_inner()?;
             let key = &whole_key[prefix.len()..];
+            // A change with a long value is stored in two rows: a "head", and the value. Join them.
             if kind == RowKind::Revision && is_head(&value) {
                 let long_value = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
                 let whole = join_change(&value, long_value.to_vec().into()).ok_or_else(damaged)?;

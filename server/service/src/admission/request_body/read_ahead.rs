@@ -1,9 +1,12 @@
-//! Reads a request stream ahead of its service, so that all its bytes count against the memory budget.
+//! Reads a request stream into a buffer before its service asks for the data, so that all its bytes count against the memory
+//! budget.
 //!
-//! Otherwise: 1. a client reads no responses, so its watch stream stops taking requests; 2. it sends another MiB, which HTTP/2
-//! buffers outside of any budget; 3. it does the same on thousands of connections.
+//! Without this, a client could exhaust the node's memory:
+//! 1. The client reads no responses, so its watch stream stops taking requests.
+//! 2. It sends another MiB, which HTTP/2 buffers outside of any budget.
+//! 3. It does the same on thousands of connections.
 //!
-//! A channel could serve as the buffer, but would use a kilobyte more for each of tens of thousands of streams.
+//! The buffer is not a channel, because a channel takes a kilobyte more, and a node can have tens of thousands of streams.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -57,7 +60,8 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// Makes the connection's task read `request_body` into a buffer after each batch of frames.
+    /// Starts to read `request_body` into a buffer. `batches` belongs to the connection's task, which runs the reader after each
+    /// batch of received frames.
     pub fn new(mut request_body: RequestBody, batches: &Batches) -> Self {
         let (buffer, call) = (
             Arc::<Mutex<Buffer>>::default(),
@@ -67,6 +71,7 @@ impl ReadAhead {
         let (reader, reader_abort_handle) = abortable(poll_fn(move |cx| {
             let BufferWriter(writer) = &writer;
             loop {
+                // The body adds these bytes to its memory reservation.
                 request_body.unread_bytes = writer.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut request_body).poll_frame(cx));
                 if writer.lock().push(frame) {

@@ -1,4 +1,7 @@
 //! Identifies a request's client and group, and checks that the client may access that group.
+//!
+//! A request can select its group by its port, its metadata or its host name. A client's certificate can also name a group, and
+//! then restricts the client to that group. A request that selects no group goes to the node's default group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::route::PortGroup;
 
-/// A group, and the first name by which a certificate or a request has selected it.
+/// A group, and the name by which a certificate or a request has selected it. The name is `None` if only the id was given.
 type SelectedGroup = (GroupId, Option<Arc<str>>);
 
 impl<B: Backend> Gate<B> {
@@ -34,12 +37,14 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
+        // A refusal is audited as a denied access to keys.
         let audit = || audit_refusal("keys", extensions);
         Ok(self.resolve(metadata, extensions, audit)?.group)
     }
 
-    /// Returns the group that a request selects. Fails if the client may not access it, and calls `on_refusal` if its name lacks
-    /// the right.
+    /// Returns the group that a request selects. Fails if the client may not access it.
+    ///
+    /// `on_refusal` is called if the node's access rules deny the client any access to keys.
     pub(super) fn authorise_group(
         &self,
         metadata: &MetadataMap,
@@ -56,7 +61,7 @@ impl<B: Backend> Gate<B> {
         self.select_group(certified, metadata, extensions)
     }
 
-    /// Returns the group that a health check selects ("means"). A client with any role may check any group.
+    /// Returns the group that a health check refers to. A client with any role on the node may check any group.
     pub fn meant_by(
         &self,
         metadata: &MetadataMap,
@@ -134,6 +139,7 @@ impl<B: Backend> Gate<B> {
         let Some(group) = port_group.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);
         };
+        // The empty extensions hide the host name, so that only the metadata is read.
         match routes.named(metadata, &Extensions::new())? {
             Some(other) if self.find(other.clone()) != Ok(group) => {
                 Err(Status::invalid_argument(format!(
@@ -163,7 +169,8 @@ Status::invalid_argument(format!(
         })
     }
 
-    /// Returns all references to a group in a request and in its client's certificate, or else the default group.
+    /// Returns every reference to a group in a request and in its client's certificate, unresolved. If there is none, returns the
+    /// default group.
     pub(crate) fn choices(
         &self,
         metadata: &MetadataMap,
@@ -177,8 +184,9 @@ Status::invalid_argument(format!(
         Ok(choices)
     }
 
-    /// Returns the groups that a client's certificate names, by host name or by tenant id. A tenant keeps its id when a restore
-    /// replaces its group.
+    /// Returns the groups that a client's certificate names, by host name or by tenant id.
+    ///
+    /// A tenant is the owner of a group. Its id stays the same when a restore replaces the group.
     fn group_refs_in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
         let names = names.filter(|_| self.mode().sole_group().is_none());
@@ -197,7 +205,9 @@ Status::invalid_argument(format!(
             .collect()
     }
 
-    /// Returns the names in a client's certificate, or the name of its token. `None` if the client has neither and needs neither.
+    /// Returns the names that identify a client: those in its certificate, or the name of its access token.
+    ///
+    /// Returns `None` for an anonymous client, or fails if the node requires an identity.
     fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
         if names.is_none()
@@ -218,6 +228,7 @@ Status::invalid_argument(format!(
                 "the client's certificate is for group {group} alone"
             )));
         }
+        // On a node that acts as an etcd member, the group's user `root` is the operator.
         if self.mode().is_root_operator() && self.role(extensions)?.is_none() {
             return Err(Status::permission_denied(
                 "while authentication is enabled, this needs a client certificate for the user root",
@@ -235,7 +246,8 @@ Status::invalid_argument(format!(
     /// Returns a client's role on the node.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
         if let Some(group) = self.mode().guarding_group() {
-            // The group's `Auth` rules guard the node's own services too, which could otherwise bypass them.
+            // The node acts as an etcd member. Its own services follow the group's authentication rules, because a client could
+            // otherwise use them to bypass those rules.
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
@@ -280,6 +292,7 @@ Status::invalid_argument(format!(
         }
     }
 
+    /// Returns this node's id.
     pub(super) fn node(&self) -> Option<NodeId> {
         NodeId::new(u32::try_from(self.backend.header_info().member_id).ok()?)
     }
@@ -296,12 +309,13 @@ Status::invalid_argument(format!(
         );
         let enrolled_node = self.node().filter(|_| records.is_enrolled());
         if let Some(node) = enrolled_node {
-            // The directory's records take precedence over the names in the local replicas.
+            // The node has a copy of the cluster's records. They take precedence over the names in the local replicas.
             groups = names::named(&records.read(), &name, node, groups);
         }
         match groups[..] {
             [group] => Ok(group),
             [] if enrolled_node.is_some() => Err(BackendError::UnknownName(name)),
+            // No local state has this name. The name still resolves if its group's state was removed, but the group is still known.
             [] => {
                 let formerly_named = self.backend.machine().group_once_named(&name);
                 let is_known_to_exist = |group: &GroupId| {
@@ -327,7 +341,7 @@ Status::invalid_argument(format!(
     ) -> Result<Credentials, Status> {
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
             if !self.mode().takes_passwords() {
-                return Ok(Credentials::Token(String::new())); // an invalid token
+                return Ok(Credentials::Token(String::new())); // the node accepts no tokens, and an empty one is always invalid
             }
             let token = token.to_str().unwrap_or_default();
             let token = token.strip_prefix("Bearer ").unwrap_or(token);

@@ -29,7 +29,10 @@ pub(super) fn serve_until_abandoned(
     })
 }
 
-/// Refuses a call with `status`. The request is read first, because frames for an ended stream count as errors of the connection.
+/// Refuses a call with `status`.
+///
+/// A request with a single message is read first. Its frames would otherwise arrive for an ended HTTP/2 stream, and count as errors
+/// of the connection.
 pub(super) fn drain_and_refuse(
     request: Request<RequestBody>,
     method: Method,

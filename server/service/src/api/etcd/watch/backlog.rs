@@ -1,8 +1,8 @@
 //! The response body of a watch stream, which holds the responses that the client has not read yet (its backlog).
 //!
-//! HTTP/2 keeps the bytes that it was given until the client reads them, so it gets only small pieces, and the remainder stays
-//! here. When any stream lacks memory for its events, the streams that are not being read lose their backlogs and end. Their
-//! clients resume from their last event.
+//! HTTP/2 keeps the bytes that it is given until the client reads them, and they cannot be taken back. This body therefore passes
+//! on only small pieces, and keeps the remainder. When any stream lacks memory for its events, the streams whose clients have
+//! stopped reading are ended, which frees their backlogs. Those clients resume from their last event.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -40,13 +40,13 @@ struct Registry {
 
 #[derive(Debug)]
 struct Backlog {
-    /// The session's responses, or `None` once the stream has ended.
+    /// The responses from the session, the task that serves the stream's watchers. `None` once the stream has ended.
     responses: Option<Responses>,
     /// The unsent events of the current response.
     events: Bytes,
     /// The status for the trailers, until they are sent.
     final_status: Option<Status>,
-    /// When HTTP/2 took the last piece, unless it has asked for another one since.
+    /// When HTTP/2 took the last piece. `None` if its last poll found nothing to send.
     blocked_since: Option<Instant>,
 }
 
@@ -85,7 +85,7 @@ impl Backlogs {
         }
     }
 
-    /// Ends the streams that are not read. Their sessions then free what they hold.
+    /// Ends the streams whose clients have stopped reading. Their sessions then free their memory.
     pub fn evict_unread(&self) {
         let mut registry = self.0.lock();
         if registry
@@ -140,6 +140,7 @@ impl Backlog {
             };
             // A closed channel ends the stream with the status OK.
             let response = response.unwrap_or_else(|| Err(Status::ok("")));
+            // `begin` writes all of the response except its events into the piece, and returns the events.
             match response.and_then(|response| response.begin(&mut piece)) {
                 Ok(events) => self.events = events,
                 Err(status) => self.finish(status),

@@ -44,7 +44,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Returns the histogram of a peer's round-trip times, and starts a probe if the last one is older than [`PROBE_PERIOD`].
-    fn of(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
+    fn round_trips(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
         let mut peers = self.peers.lock();
         let entry = peers.get(&peer).cloned();
         let needs_probe = entry
@@ -81,6 +81,7 @@ impl Probes {
                 .lock()
                 .retain(|peer, _| current_peers.contains_key(peer));
             let traffic = node.transport.traffic();
+            // A group without a term has no replica on this node any more.
             traffic.retain(|group| node.events.term(group).is_some());
         }
     }
@@ -277,7 +278,7 @@ fn register_peers(
     );
 
     let times = |(peer, member): (&NodeId, &Member)| {
-        (label("To", peer), probes.of(node, *peer, &member.address))
+        (label("To", peer), probes.round_trips(node, *peer, &member.address))
     };
     registry.register_collector(Box::new(RoundTrips(peers.iter().map(times).collect())));
 }

@@ -1,9 +1,10 @@
 //! Converts changes into events for the watchers of one stream, in bounded time and memory.
 //!
-//! Watchers with the same filter get the same events, one slice of whole revisions at a time. If the response budget is
-//! exhausted, the session drops everything that it holds, and its watchers continue later from their current revisions.
+//! A session serves the watchers of one stream. A watcher is *active* while the session reads the history for it. Watchers with the
+//! same filter share their events, which are built in batches of whole revisions.
 //!
-//! A watcher is active while its session reads the history for it. The gate's `answers` are the memory budget for responses.
+//! The events count against the node's memory budget for responses, `gate.answers()`. If that budget is exhausted, the session
+//! drops all unsent events. Its watchers continue later from their current revisions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,17 +27,19 @@ use crate::groups::backend::Backend;
 const COMPARISONS_PER_YIELD: usize = 16 << 10;
 
 /// The events to send next, and the changes that follow them.
-struct Slice {
+struct EventBatch {
     events: Vec<Event>,
     bytes: usize,
-    /// The memory reservation for the previous values.
+    /// The memory reservation for the keys' previous values, which a watcher can request with `prev_kv`.
     reservation: PartialResponse,
     rest: VecDeque<Arc<Change>>,
 }
 
-impl Slice {
-    /// Adds changes until the slice is large and a revision ends. Returns false if the response budget is exhausted. `previous`
-    /// returns the previous version of a changed key.
+impl EventBatch {
+    /// Moves changes from `rest` to `events`, until the batch has [`CHUNK_BYTES`] and a revision ends. Returns false if the
+    /// response budget is exhausted.
+    ///
+    /// `previous` returns the previous version of a changed key.
     fn fill<E>(
         &mut self,
         previous: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
@@ -62,17 +65,19 @@ impl Slice {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends changes to the active watchers, each from its own revision on. Returns false if the response budget did not
-    /// suffice for all.
+    /// Sends `changes`, which cover the revisions `from..next`, to the active watchers. Each watcher gets those from its own next
+    /// revision on. Returns false if the response budget did not suffice for all.
     pub(super) async fn send_changes(
         &mut self,
         from: i64,
         Changes { mut changes, next }: Changes,
     ) -> Result<bool, Ended> {
+        // No event after `self.position` is sent yet, so that all watchers reach that common revision.
         let next = next.min(self.position + 1);
         // The ids of the watchers, grouped by their filter and their next revision.
         let mut watcher_groups = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
-        // Skip a watcher whose later start revision may be compacted. It needs a read that starts at that revision.
+        // Skip a watcher that starts after `from`, if its start revision may be compacted. Only a read that starts at that revision
+        // can tell.
         let active = self.watchers.active(from, next - 1);
         for (id, watcher) in
             active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
@@ -110,7 +115,7 @@ impl<B: Backend> Session<B> {
             let mut rest = VecDeque::from(wanted);
             while let Some(first) = rest.front() {
                 self.advance(&ids, first.revision.main);
-                match Box::pin(self.send_slice(&filter, &ids, rest, next - 1)).await? {
+                match Box::pin(self.send_batch(&filter, &ids, rest, next - 1)).await? {
                     Some(remaining) => rest = remaining,
                     None => return Ok(false),
                 }
@@ -118,6 +123,7 @@ impl<B: Backend> Session<B> {
             self.advance(&ids, next);
             comparisons += in_range.len() + ids.len();
             if comparisons >= COMPARISONS_PER_YIELD {
+                // The comparisons count against the group's rate limit.
                 self.pay(Cost::of_looking(std::mem::take(&mut comparisons)))
                     .await;
                 tokio::task::yield_now().await;
@@ -129,6 +135,7 @@ impl<B: Backend> Session<B> {
         Ok(true)
     }
 
+    /// Sets the next revision of the watchers `ids`.
     fn advance(&mut self, ids: &[i64], next: i64) {
         for &id in ids {
             self.watchers.advance(id, next);
@@ -151,21 +158,21 @@ impl<B: Backend> Session<B> {
         self.pending_cost.add(&self.tenant, cost).await;
     }
 
-    /// Sends one slice to the watchers `ids`. Returns the remaining changes, or `None` if the response budget is exhausted.
-    async fn send_slice(
+    /// Sends one batch to the watchers `ids`. Returns the remaining changes, or `None` if the response budget is exhausted.
+    async fn send_batch(
         &mut self,
         filter: &WatchFilter,
         ids: &[i64],
         changes: VecDeque<Arc<Change>>,
         revision: i64,
     ) -> Result<Option<VecDeque<Arc<Change>>>, Ended> {
-        let Slice {
+        let EventBatch {
             events,
             bytes,
             reservation,
             rest,
-        } = match self.slice(filter, changes).await {
-            Ok(Some(slice)) => slice,
+        } = match self.next_batch(filter, changes).await {
+            Ok(Some(batch)) => batch,
             Ok(None) => return Ok(None),
             Err(status) if status.code() == Code::ResourceExhausted => {
                 self.cancel(ids, status.message()).await?;
@@ -175,6 +182,7 @@ impl<B: Backend> Session<B> {
         };
         drop(reservation); // the encoded parts get their own reservation
         let (budget, count) = (self.gate.answers(), events.len() as u64);
+        // `Part::all` encodes the events as one or more messages.
         let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
                 budget.count(self.group, bytes)
@@ -210,43 +218,43 @@ impl<B: Backend> Session<B> {
         Ok(Some(rest))
     }
 
-    /// Builds the next slice from `rest`. Returns `None` if the response budget is exhausted.
-    async fn slice(
+    /// Builds the next batch from `rest`. Returns `None` if the response budget is exhausted.
+    async fn next_batch(
         &self,
         filter: &WatchFilter,
         rest: VecDeque<Arc<Change>>,
-    ) -> Result<Option<Slice>, Status> {
+    ) -> Result<Option<EventBatch>, Status> {
         let (group, machine) = (self.group, self.gate.backend().machine());
-        let mut slice = Slice {
+        let mut batch = EventBatch {
             events: Vec::new(),
             bytes: 0,
             reservation: self.gate.answers().begin(group),
             rest,
         };
         // Try with the previous values that are in memory. If one is missing, continue on a thread that may read the store.
-        let from_memory = slice.fill(|change| {
+        let from_memory = batch.fill(|change| {
             if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
             } else {
                 Ok(None)
             }
         });
-        let (has_capacity, slice) = match from_memory {
-            Ok(has_capacity) => (has_capacity, slice),
+        let (has_capacity, batch) = match from_memory {
+            Ok(has_capacity) => (has_capacity, batch),
             Err(()) => {
                 self.gate
                     .ask_on(Lane::Watches, group, move |machine| {
-                        Ok((slice.fill(|change| machine.before(group, change))?, slice))
+                        Ok((batch.fill(|change| machine.before(group, change))?, batch))
                     })
                     .await?
             }
         };
-        // The slice and its encoding must both fit into the group's share of the budget.
-        if slice.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
+        // The batch and its encoding must both fit into the group's share of the budget, which `most` returns.
+        if batch.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
             return Err(Status::resource_exhausted(
                 "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
             ));
         }
-        Ok(has_capacity.then_some(slice))
+        Ok(has_capacity.then_some(batch))
     }
 }
