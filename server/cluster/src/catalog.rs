@@ -1,8 +1,7 @@
 //! The catalog: an indexed, in-memory copy of all of the directory's records at one revision.
 //!
-//! The directory is the Raft group that stores a record for the cluster, for each node and for each group. A group is live until
-//! it is deleted. A tenant is the identity in a group's client certificates, and passes to a successor when an import replaces
-//! the group. A fence is an entry in a group's own log, after which the group refuses its former name or all clients.
+//! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Every node that is
+//! enrolled (registered) in the directory keeps a catalog. A deleted group keeps its record, and all other groups are called live.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -35,12 +34,13 @@ pub struct Catalog {
     groups: BTreeMap<u32, GroupRecord>,
     /// The revision and id of each group record, for finding recent changes.
     by_revision: BTreeSet<(u64, u32)>,
-    /// The live groups by name. Only adopted groups can share a name or a port.
+    /// The live groups by name. Groups can share a name or a port only if they were created outside the directory.
     by_name: BTreeMap<String, Vec<u32>>,
     by_port: BTreeMap<u16, Vec<u32>>,
-    /// The live groups that have taken over another group's tenant, by directory id and tenant id. Id 0 means this directory.
+    /// The live groups that have replaced another group in a restore, by that group's tenant (the identity in its client
+    /// certificates). The key is a directory id and a tenant id. Directory id 0 means this directory.
     by_tenant: BTreeMap<(u64, u32), Vec<u32>>,
-    /// The groups with a pending fence: their logs do not have the latest rename or deletion yet.
+    /// The groups with a pending fence. A fence is the entry in a group's own log that makes its rename or deletion take effect.
     pending: BTreeSet<u32>,
     /// How many groups each node is a member of.
     replicas: BTreeMap<u32, u32>,
@@ -63,7 +63,7 @@ impl Catalog {
         self.cluster.as_ref()
     }
 
-    /// Applies records that continue or replace this catalog.
+    /// Applies an update. It has the changes after revision `records.since`, or all records if that revision is 0.
     ///
     /// Returns `false` and changes nothing if the records are stale, leave a gap, or belong to another directory or history.
     pub fn apply(&mut self, records: Records) -> bool {
@@ -97,6 +97,7 @@ impl Catalog {
             let named = self.by_name.entry(group.name.clone());
             named.or_default().push(id);
         }
+        // A group is indexed only if it serves another group's tenant. Its own tenant has directory id 0 and the group's id.
         if is_live(&group) && tenant_of(&group, 0) != (0, id) && !is_directory(id) {
             self.by_tenant
                 .entry(tenant_of(&group, 0))
@@ -170,7 +171,7 @@ impl Catalog {
         changed.filter_map(|(_, id)| self.groups.get(id))
     }
 
-    /// Returns the records that a new node needs to find the other nodes. They claim revision 0, so any full copy replaces them.
+    /// Returns the records that a new node needs to find the other nodes. They carry revision 0, so any full copy replaces them.
     pub fn introduction(&self) -> Records {
         Records {
             cluster: self.cluster.map(|cluster| ClusterRecord {
@@ -183,7 +184,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the incarnation (data directory id) of each enrolled node, for the peer handshake.
+    /// Returns the incarnation (the identity of the disk) of each enrolled node, for the peer handshake.
     pub fn roster(&self) -> Option<Roster> {
         let id_and_incarnation =
             |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
@@ -199,7 +200,7 @@ impl Catalog {
         self.nodes.get(&id)
     }
 
-    /// Whether a node is enrolled, and its desired state (`Wish`) is retired.
+    /// Whether the operator has retired this node, which removes it from the cluster permanently.
     #[doc(hidden)]
     pub fn is_retired(&self, node: u32) -> bool {
         self.node(node).map(NodeRecord::wish) == Some(Wish::Retired)
@@ -235,7 +236,8 @@ impl Catalog {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the live group of `tenant`. `directory` is the id of the directory that created the tenant, which can be this one.
+    /// Returns the live group that serves a tenant, which is the identity in a group's client certificates.
+    /// `directory` is the id of the directory that created the tenant. It may be this directory's own id.
     #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;

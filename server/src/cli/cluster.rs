@@ -1,12 +1,9 @@
 //! The subcommands of `multiraft cluster`, and `multiraft top`.
 //!
-//! Most of them call the cluster's directory: the Raft group that records all nodes and groups. Its planner places and moves
-//! replicas.
+//! Most of them call the cluster's directory, which is the Raft group that records all nodes and groups. A node is enrolled once
+//! the directory has a record for it. The directory's planner places replicas, and replaces those of nodes that stop reporting.
 //!
-//! - To enrol (or adopt) a node is to register it in the directory.
-//! - A seat is a machine's fixed number (`serve --seat`), under which each new disk gets a new node id.
-//! - A node is silent if it has stopped reporting to the directory.
-//! - A pinned group is one whose replicas the planner never moves. A tenant is the user of one group.
+//! The doc comments on the subcommands and flags are the text of `--help`.
 
 mod cluster_commands;
 mod plan;
@@ -204,7 +201,8 @@ impl ClusterSubcommand {
                 connection,
             } => set(&settings, &connection).await,
             Self::Recover(args) => recover::recover_cluster(args).await,
-            // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the restore.
+            // A closed pipe normally ends a command silently. `Failure::loud` reports it, because it may have interrupted the
+            // restore.
             Self::Restore(args) => Box::pin(cluster_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

@@ -58,12 +58,13 @@ pub(crate) enum NodeSubcommand {
 
 impl NodeSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // The last argument of `set_mode` is the length of a maintenance, and 0 for the other modes.
+        // The last argument of `set_mode` is the duration of the maintenance in milliseconds. The other modes pass 0.
         match self {
             Self::List(connection) => node_commands::list(&connection).await,
             Self::Status { nodes, args } => status_commands::nodes(args, &nodes.ids()).await,
             Self::Watch(args) => watch::watch(args).await,
             Self::Drain { argument, mut args } => {
+                // The positional node id takes precedence over `--node`.
                 args.node.id = argument.or(args.node.id);
                 node_commands::drain(args).await
             }

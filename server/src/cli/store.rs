@@ -43,6 +43,7 @@ pub(crate) enum StoreCommand {
 
 impl StoreCommand {
     pub(super) fn run(self) -> Result<(), Failure> {
+        // `node_dir` finds the node's files inside the `--data-dir` of an etcd member. It leaves any other path unchanged.
         match self {
             Self::Downgrade { dir } => Self::downgrade(&node_dir(&dir)),
             Self::Salvage { dir, group, file } => {
@@ -81,7 +82,7 @@ impl StoreCommand {
         if !dir.is_dir() {
             return Err(refused(format!("{} is not a directory", dir.display())));
         }
-        // Only an enrolled node has this entry in its data directory.
+        // This entry exists only if the node is enrolled in a cluster's directory (its metadata group).
         if dir.join("cluster").exists() {
             return Err(refused(format!(
                 "{} is enrolled in a cluster's directory, and cannot go back to release 0.1.1",

@@ -1,5 +1,6 @@
-//! The released argument types of `multiraft certs`, and their conversion to the current ones. The released types lack the flag
-//! `--seat`, which issues one certificate for all node ids of a machine.
+//! Keeps the argument types of `multiraft certs` that are part of the released API, and converts them to the current types.
+//!
+//! The only difference is that the released types lack `--seat`, which issues one certificate for all node ids of a machine.
 
 use std::path::PathBuf;
 

@@ -12,7 +12,7 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Fails if another group has this port, on the endpoints or on their peers.
+/// Fails if another group has this port, on the endpoints or on their peers. Port 0 means no port, and always passes.
 pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Result<(), Error> {
     if port == 0 {
         return Ok(());
@@ -89,7 +89,7 @@ pub async fn port_addresses(
     for member in members {
         match member.map(|mut status| status.groups.pop().unwrap_or_default()) {
             Ok(replica) if !replica.port_address.is_empty() => addresses.push(replica.port_address),
-            // The member is a witness, or has not tried to open the port yet.
+            // The member is a witness (a voter without data), or has not tried to open the port yet.
             Ok(replica) if replica.port_failure.is_empty() => {}
             Ok(replica) => options.warn(Warning::PortNotServed {
                 cause: replica.port_failure,

@@ -1,4 +1,4 @@
-//! Imports a new group: it starts at the first endpoint and gets its name, and then the other endpoints join it.
+//! Imports a snapshot as a new group. The group starts on the first endpoint and gets its name. The other endpoints then join it.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::node::member_config::Role;
@@ -10,7 +10,7 @@ use crate::cluster::Directory;
 use crate::groups::{add, name_group, new_id};
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-/// A name and a password, if the etcd needs them.
+/// The user name and password, if the source etcd requires authentication.
 type User = Option<(String, String)>;
 
 /// A group that is to be imported.
@@ -24,6 +24,7 @@ pub struct NewGroup {
 impl NewGroup {
     pub async fn connect(group: GroupRef, options: Options) -> Result<Self, Error> {
         let first = options.first_endpoint()?;
+        // `for_work` selects the longer timeout for slow calls.
         let client = Client::connect(first, &options).await?.for_work();
         Ok(Self {
             client,
@@ -34,7 +35,8 @@ impl NewGroup {
 
     /// Runs the whole import. `fill` uploads the snapshot. The other nodes join even if `on_started` fails.
     ///
-    /// For `--follow`, `follow` has the etcd's user, and the procedure that replays the etcd's changes after a given revision.
+    /// `follow` is set with `--follow`, which keeps copying changes from a running etcd. It has the etcd user, and the procedure
+    /// that replays the changes after the snapshot's revision.
     pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
         fill: impl FnOnce(Importer, u32, ImportOptions) -> F,
@@ -56,10 +58,11 @@ impl NewGroup {
                 options,
                 user,
             };
-            // Start renewing at once, because the group's leases would otherwise begin to expire.
+            // Start renewing the imported leases at once, because they would otherwise begin to expire.
             let leases = Leases::keep(target.clone());
             follow(target, leases, revision)
         });
+        // The empty string is the group's former name.
         if let GroupRef::Name(name) = &self.group
             && let Err(error) = name_group(&self.client, group_id, "", name).await
         {
@@ -103,7 +106,7 @@ impl NewGroup {
         };
         match following {
             None => joining.await,
-            // The replay cannot wait for the joins, because the etcd may compact its history meanwhile.
+            // The replay cannot wait for the joins, because the source etcd may compact its history meanwhile.
             Some(following) => tokio::select! {
                 followed = following => followed?,
                 () = joining => {}

@@ -1,11 +1,9 @@
-//! Creates, updates and deletes the records of groups.
+//! Creates, updates and deletes the records of groups in the directory, which is the cluster's metadata group.
 //!
-//! A deleted group keeps its data until it is purged. A managed group has its voters chosen by the planner, and a pinned group by
-//! the operator. A group's policy has its quota, rate limit, retention, port and credential generations.
+//! The directory's planner chooses the nodes of a group's voters, unless the operator has pinned the group to place them manually.
 //!
-//! A fence is an entry in the group's own log, after which the group refuses its former name, or all clients if the fence seals
-//! the group. The record keeps the fence in `pending` until it is logged. While an imported group replaces another one, the
-//! import is the `successor`, and the old group its `predecessor`.
+//! A deleted group keeps its data until it is purged. A rename or deletion takes effect through a fence: an entry in the group's
+//! own log, after which the group refuses its former name or all clients. The record keeps the fence in `pending` until then.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -60,7 +58,7 @@ fn validate_name(name: &str) -> Result<(), Status> {
     check_name(name).map_err(|refusal| Status::invalid_argument(format!("{name:?}: {refusal}")))
 }
 
-/// Returns the `old` policy, overridden by the settings that `new` has.
+/// Returns the `old` policy (quota, rate limit, retention, port and credential generations), overridden by the values set in `new`.
 fn merged_policy(old: Option<Policy>, new: Option<Policy>) -> Policy {
     let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
     Policy {
@@ -75,7 +73,7 @@ fn merged_policy(old: Option<Policy>, new: Option<Policy>) -> Policy {
 }
 
 impl Directory {
-    /// Finds a tenant's group. Fails for the directory's own group, which operators may not change.
+    /// Finds an ordinary group. Fails for the directory's own group, which operators may not change.
     pub(super) fn find_tenant_group(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
@@ -221,6 +219,7 @@ impl Directory {
     fn existing_group_id(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
         let group = self.catalog.find(name)?;
         let mut labels = request.labels.iter();
+        // A request for 0 voters accepts any number.
         let is_same = [0, group.voters].contains(&request.voters)
             && merged_policy(group.policy, request.policy) == merged_policy(group.policy, None)
             && labels.all(|(key, value)| group.labels.get(key) == Some(value));
@@ -293,18 +292,21 @@ impl Directory {
         }
         new.labels.extend(request.labels.clone());
         new.labels.retain(|_, value| !value.is_empty());
+        // Authorities are the CAs of the group's client certificates.
         self.update_authorities(&mut new, request.authority.as_ref())?;
         self.update_placement(&mut new, request)?;
         self.check(Some(old), &new)?;
         if request.name.is_none() {
             return Ok(Change::of_group(old, new));
         }
+        // The successor is the imported group that is replacing this one in a restore.
         if old.successor != 0 {
             return Err(Status::failed_precondition(format!(
                 "group {} is being replaced: rename it afterwards",
                 label(old)
             )));
         }
+        // `fenced` adds the pending fence for the rename. A forced change does not wait until the group has logged it.
         self.fenced(old, new, Fencing::of(request.is_forced))
     }
 
@@ -322,8 +324,8 @@ impl Directory {
         }
     }
 
-    /// Sets the number of voters. If that number falls below three or below the cluster's default, `former_voters` records the
-    /// previous one.
+    /// Sets the number of voters. If the number is lowered below three or below the cluster's default, `former_voters` keeps the
+    /// previous number, so that it can be restored later. Otherwise `former_voters` is 0.
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let normal_voters = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(normal_voters);
@@ -377,6 +379,7 @@ impl Directory {
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
+        // `check_voters` validates a count, and returns its second argument for a count of 0. The destination's length thus wins.
         let voters = check_voters(destination_count, check_voters(request.voters, 0)?)?;
         if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
         {
@@ -415,7 +418,7 @@ impl Directory {
         deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
-    /// Deletes a group: seals it against clients and frees its name. Succeeds if the group is already deleted.
+    /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group).or_else(|status| {
             let is_name_free = self.catalog.named(&request.group).is_empty();

@@ -1,7 +1,10 @@
-//! Connects the records with the planner: starts replica moves, tracks their progress, and undoes the stalled ones.
+//! Starts replica moves, tracks their progress, and undoes the stalled ones.
 //!
-//! The planner decides which replicas move to which nodes. It leaves pinned groups alone, whose members the operator manages. A
-//! group's `destination` is a set of nodes that the operator has requested for its voters. A node's `Wish` is its desired state.
+//! The directory is the Raft group that stores a record for each node and group. Its planner decides which replicas move to which
+//! nodes. This module passes the records to the planner, and writes the planner's decisions back into the records.
+//!
+//! An operator can override the planner in two ways. A group's `destination` lists the nodes that its voters must move to. A
+//! pinned group is never moved by the planner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use crate::is_directory;
 
 /// A move that makes no progress for this long is undone. It is retried after the same time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
-/// The number of nodes from which the directory has five voters.
+/// The directory has five voters if the cluster has at least this many nodes.
 const MIN_NODES_FOR_FIVE_VOTERS: usize = 7;
 
 /// Each reason for a move, as a record stores it and as the planner names it.
@@ -44,7 +47,7 @@ pub(super) struct Progress {
     pub since: Duration,
 }
 
-/// Converts a planner's move to its form in a record.
+/// Converts a planner's move to its form in a record, where node id 0 means no node.
 pub(super) fn to_recorded_move(step: planner::Move) -> Move {
     let reason = REASONS.iter().find(|(_, reason)| *reason == step.reason);
     Move {
@@ -72,6 +75,7 @@ impl Directory {
         let Some(old) = self.catalog.directory() else {
             return;
         };
+        // A node's `wish` is the state that the operator has requested for it.
         let staying = self
             .unretired_nodes()
             .filter(|node| node.wish() != Wish::Leaving);
@@ -89,9 +93,8 @@ impl Directory {
     /// Clears a group's requested `destination` if one of its nodes is dead, leaving or retired, or has a failed replica. The
     /// planner then chooses the nodes again.
     ///
-    /// The operator's choice also ends when the group's number of voters differs from the number of chosen nodes. Otherwise: 1. a
-    /// pinned import inherits three chosen nodes; 2. its record is updated to its five actual voters; 3. the planner takes the
-    /// group over, and keeps it two voters short.
+    /// The destination is also cleared if its length differs from the group's number of voters. Otherwise, a group with five voters
+    /// could inherit a destination of three nodes through a restore, and the planner would keep it two voters short.
     pub(super) fn clear_invalid_destinations(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let is_unusable = |group: &GroupRecord, node| {
             let has_failed = self.planner.has_failed(group.group_id, node);
@@ -102,6 +105,7 @@ impl Directory {
             (is_resized && !is_directory(group.group_id))
                 || group.destination.iter().any(|it| is_unusable(group, *it))
         };
+        // `requested` has the ids of the groups with a destination.
         let groups = self
             .requested
             .iter()
@@ -114,6 +118,7 @@ impl Directory {
 
     /// Adds to `changed` the records of the groups whose moves start or are undone in this round.
     pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        // `led` is the time for which this node has led the directory.
         let now = self.now.led;
         let retryable = self.stalled.iter().filter(|(_, until)| **until <= now);
         for group in retryable.map(|(group, _)| *group).collect::<Vec<_>>() {
@@ -130,10 +135,12 @@ impl Directory {
                 steps.push(Step::Undo(group));
             }
         }
+        // So far, `steps` has only the undone moves. Their retries avoid the same target node.
         for &(Step::Start(id, _) | Step::Undo(id)) in &steps {
             let step = self.catalog.group(id).and_then(|group| group.r#move);
             self.avoid_node(id, step.unwrap_or_default().to);
         }
+        // The planner waits for the nodes' first reports, because it would otherwise avoid healthy nodes.
         if !self.awaits_reports() {
             steps.extend(self.planner.round());
         }
@@ -144,6 +151,7 @@ impl Directory {
             };
             let step = match step {
                 Step::Start(_, step) => Some(Move {
+                    // The flag records that the replica to remove has failed, although its node is up.
                     is_unfit: step.from.is_some_and(|it| self.planner.has_failed(id, it)),
                     ..to_recorded_move(step)
                 }),
@@ -210,7 +218,7 @@ impl Directory {
             is_essential: is_directory(id),
         };
         self.planner.set_group(id, planner_group);
-        // A command is waiting for an import to get its voters.
+        // A restore waits until its imported group has its voters, so that group moves even while the planner is paused.
         self.planner.set_awaited(id, is_import(group));
     }
 }

@@ -9,8 +9,8 @@
 //!
 //! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
 //!
-//! The steward is each node's loop that makes its replicas agree with the directory's records. A managed group is one whose
-//! members the planner chooses. An outcast is a replica that a quorum recovery has left out.
+//! The directory (the cluster's metadata group) writes each move into the group's record. A [`Steward`] runs on each node, compares
+//! the records with the local replicas, and returns the next [`Action`] for each.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
 }
 
 impl Steward<'_> {
-    /// Returns a member of a managed group whose node has changed its address, together with the new address.
+    /// Returns a member whose node has changed its address, and the new address. Pinned (manually placed) groups are skipped.
     pub(super) fn member_with_new_address(
         &self,
         record: &GroupRecord,
@@ -57,6 +57,7 @@ impl Steward<'_> {
     ) -> Option<(NodeId, PeerAddress)> {
         let catalog = self.catalog;
         let members = membership.members.iter().filter(|_| !record.is_pinned);
+        // A member's address changes only if no other member has the new one.
         let mut moved = members.filter(|(node, member)| {
             catalog
                 .node(node.get())
@@ -71,7 +72,9 @@ impl Steward<'_> {
         moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_unused)?)))
     }
 
-    /// Returns the next action for a group that the planner manages. `waited` is the time for which an action has been due.
+    /// Returns the next action for a group whose members the directory chooses.
+    ///
+    /// `sighting` is this leader's report of the group to the directory. `waited` is the time for which an action has been due.
     pub(super) fn advance_move(
         &self,
         record: &GroupRecord,
@@ -79,13 +82,15 @@ impl Steward<'_> {
         mut sighting: Sighting,
         waited: Duration,
     ) -> Action {
-        // A move to an outcast is skipped. An outcast is about to delete its replica, even one that has only just joined.
+        // A move to an outcast is skipped. An outcast is a node that a quorum recovery has left out of the group. It is about to
+        // delete its replica, even if that replica has only just joined.
         let step = record
             .r#move
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
-        // Learners are removed before a quorum recovery is reported. A learner may have joined both sides of the recovery, and
-        // have the other side's state.
+        // The move is also skipped until the record shows the latest quorum recovery, so that its learner is removed below.
+        // That learner may have joined the group both before and after the recovery, and may hold the discarded history.
         let step = step.filter(|_| !shows_unrecorded_recovery(record, &sighting));
+        // `other_members` lists the members that are not voters with data. All but the move's target are removed.
         let mut extra_members = sighting
             .other_members
             .iter()
@@ -95,7 +100,7 @@ impl Steward<'_> {
             ..ConfChange::new(Transition::Auto, Vec::new())
         };
         if let Some(extra) = extra_members.next().copied() {
-            // The learner's node may act on a newer record that has not arrived here yet.
+            // The removal waits, because the learner may belong to a move in a newer record that has not arrived here yet.
             if waited < CONTACT_LIFETIME && record.r#move.is_none_or(|step| step.to != extra) {
                 return Action::Wait;
             }
@@ -120,6 +125,7 @@ impl Steward<'_> {
         if change.changes.is_empty() {
             return report_if_needed(record, sighting);
         }
+        // The Raft core may refuse the change. The report for that case names what the change waits for.
         "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
         Action::Change(
             change.into(),
@@ -158,8 +164,8 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
-        // A healing move replaces a voter whose node is silent, or whose replica is unfit. In the first case, it waits while that
-        // node still responds to this leader.
+        // A `Heal` move replaces a voter because its replica has failed (`is_unfit`), or because its node has stopped reporting to
+        // the directory. In the second case, the move waits while that node still responds to this leader.
         let replaces_silent_node = step.reason() == Reason::Heal && !step.is_unfit;
         if let Some(from) = from
             .filter(|from| replaces_silent_node && responds(*from) && !is_retired_or_failing(*from))
@@ -198,6 +204,7 @@ impl Steward<'_> {
             let waits_for = format!("node {learner} to catch up");
             return (missing_entries > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, waits_for));
         }
+        // `copied` returns the sent bytes and the total bytes of the snapshot transfer.
         let (sent, total) = self
             .replicas
             .copied(status.group, learner)

@@ -20,7 +20,7 @@ use crate::snapshot::Writer;
 /// The index and term of an imported group's first snapshot. Its log starts after this entry.
 pub const BEGINNING: (Index, Term) = (Index(1), Term(1));
 
-/// The highest revision after a *bump*, by which an import raises the revision. The other half of the range is left for writes.
+/// The highest revision that a [`Bump`] may produce. The upper half of the range is left for later writes.
 const MAX_BUMPED_REVISION: i64 = i64::MAX / 2;
 
 /// The revision and size of a restored group.
@@ -44,7 +44,7 @@ pub struct Imported {
     pub oversized: BTreeSet<Bytes>,
 }
 
-/// How an import raises the revision.
+/// The amount by which an import raises ("bumps") the revision, as `--bump-revision` requests.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Bump {
@@ -72,7 +72,7 @@ pub(super) struct StateWriter<'a> {
 }
 
 impl<'a> StateWriter<'a> {
-    /// Starts the snapshot. A `bump` above zero is added to the revision, and the new revision is marked compacted.
+    /// Starts the snapshot. If `bump.amount` is not zero, the revision is raised, and all earlier history is marked compacted.
     pub fn begin(out: &'a mut dyn SnapshotOut, from: Position, bump: Bump) -> io::Result<Self> {
         let (applied, term) = BEGINNING;
         let source = GroupState {
@@ -101,7 +101,7 @@ impl<'a> StateWriter<'a> {
         })
     }
 
-    /// Writes a row of `revisions`.
+    /// Validates and writes one change of a key. `row` is the encoded change.
     pub fn change(&mut self, revision: Revision, row: &Bytes) -> io::Result<()> {
         let key = &revision_key(revision);
         let is_valid = row.len() <= MAX_ROW_VALUE_BYTES
@@ -121,7 +121,7 @@ impl<'a> StateWriter<'a> {
         self.writer.put(RowKind::Revision, key, row)
     }
 
-    /// Writes the rows of `settings` and the end of the snapshot.
+    /// Writes the `settings` (the rows for everything but keys, such as leases and users), and ends the snapshot.
     pub fn end(mut self, settings: &BTreeMap<Vec<u8>, Vec<u8>>) -> io::Result<Imported> {
         if !self.source.matches_last_change(self.last_revision) {
             return Err(invalid("its newest change is missing"));

@@ -1,4 +1,4 @@
-//! Writes a new bbolt file sequentially, so that it can be streamed while it is produced.
+//! Writes a new file of bbolt (etcd's B+ tree database) sequentially, so that it can be streamed while it is produced.
 //!
 //! The meta pages at the start refer to the last page, so writing takes two passes over the buckets: [`measure`] counts the
 //! pages, and [`write`] writes them. Each pass holds one page for each level of a tree in memory.
@@ -66,9 +66,11 @@ pub(crate) fn write(
 fn meta_page(layout: Layout, transaction: u64) -> Vec<u8> {
     let mut page = page_header(transaction, KIND_META, 0, 0).to_vec();
     let page_bytes = u32::try_from(PAGE_BYTES).expect("it is small");
+    // The zero is the flags field.
     for number in [MAGIC, VERSION, page_bytes, 0] {
         page.extend(number.to_le_bytes());
     }
+    // The fields are the root bucket's page and sequence number, the free list's page, the page count, and the transaction id.
     for number in [layout.root, 0, FIRST_PAGE - 1, layout.pages, transaction] {
         page.extend(number.to_le_bytes());
     }
@@ -78,6 +80,7 @@ fn meta_page(layout: Layout, transaction: u64) -> Vec<u8> {
     page
 }
 
+/// Encodes a page header. `overflow` is the number of further pages that an oversized page occupies.
 fn page_header(id: u64, kind: u16, elements: u16, overflow: u32) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&id.to_le_bytes());
@@ -122,6 +125,7 @@ impl<'a> Buckets<'a> {
         let roots = mem::take(&mut self.roots);
         let mut tree = Tree::new(&mut self);
         for (name, root) in roots {
+            // A bucket's value is its root page and its sequence number, which is unused.
             let bucket = [root, 0].map(u64::to_le_bytes).concat();
             tree.put_element(IS_BUCKET, name.as_bytes(), &bucket)?;
         }
@@ -222,7 +226,7 @@ struct Page {
 }
 
 struct Element {
-    head: ElementKind,
+    kind: ElementKind,
     key_bytes: usize,
     value_bytes: usize,
 }
@@ -248,9 +252,9 @@ impl Page {
         HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len()
     }
 
-    fn push(&mut self, head: ElementKind, key: &[u8], value: &[u8]) {
+    fn push(&mut self, kind: ElementKind, key: &[u8], value: &[u8]) {
         self.elements.push(Element {
-            head,
+            kind,
             key_bytes: key.len(),
             value_bytes: value.len(),
         });
@@ -287,9 +291,10 @@ impl Page {
         let mut bytes = Vec::with_capacity(self.elements.len() * ELEMENT_BYTES);
         let mut offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
+            // An element stores the position of its key relative to its own header.
             let distance = to_u32(offset - bytes.len()).to_le_bytes();
             let key_bytes = to_u32(element.key_bytes).to_le_bytes();
-            match element.head {
+            match element.kind {
                 ElementKind::Branch(id) => {
                     bytes.extend([distance, key_bytes].concat());
                     bytes.extend(id.to_le_bytes());

@@ -1,25 +1,26 @@
-//! The row keys of a group's LSM tree. They sort so that new changes, and the rows that each checkpoint rewrites, are at the end.
+//! The row keys of a group's LSM tree. The first byte of a key gives the kind of its row.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *head* is the row of a
-//! change without its long value, which has a row of its own. *Settings* are the rows for everything but keys: leases, users,
-//! roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions, checksums and totals.
+//! The changes of keys sort first, by revision. New changes, and the rows that are rewritten regularly, are thus at the tree's end.
 
 use super::{REVISION_BYTES, Revision, revision_key, revision_of};
 
 /// The first byte of the key of a change.
 const CHANGE: u8 = 1;
-/// The first byte of the key of a setting.
+/// The first byte of the key of a setting. Settings are the leases, users, roles, alarms and options, and the group's name.
 const SETTING: u8 = 2;
 /// The key of the row with the last logged ages of the leases.
 pub(crate) const LEASE_CHECKPOINT: [u8; 1] = [3];
+/// The key of the row with the group's applied index, revisions, checksums and totals.
 pub(crate) const SUMMARY: [u8; 1] = [4];
 /// The key of the row that counts the bytes of deleted changes, for garbage collection.
 pub(crate) const DELETED_BYTES: [u8; 1] = [5];
 
-/// The two rows of a long change. A short change has only the first.
+/// The two rows of a change with a long value. A change with a short value has only a head.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
+    /// The change without its long value.
     Head = 0,
+    /// The long value.
     Value = 1,
 }
 

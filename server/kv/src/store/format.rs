@@ -13,15 +13,16 @@ pub(super) const FILE: &str = "version";
 const MAGIC: [u8; 3] = *b"FJL";
 /// The version byte that fjall writes.
 const LEGACY: u8 = 3;
-/// The version byte of row format 4. The offset of 100 keeps it apart from fjall's own versions.
+/// The version byte of the current format, which is number 4. The offset of 100 keeps it apart from fjall's own versions.
 const CURRENT: u8 = 100 + 4;
 
 /// The format of a store's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Format {
-    /// The store is new, or has lost its version file. The latter is harmless, because trees carry their own checksums.
+    /// The store is new, or has lost its version file. The loss is harmless, because the store's LSM trees have their own
+    /// checksums.
     Missing,
-    /// A store of release ef8e1ed or 09a7341.
+    /// A fjall database, as written by the earlier releases (commits ef8e1ed and 09a7341).
     Legacy,
     Current,
 }
@@ -64,11 +65,12 @@ pub(super) struct Lock(File);
 impl Drop for Lock {
     /// Unlocks explicitly. Closing the file is not enough, because a forked child process holds a copy of it until its `exec`.
     fn drop(&mut self) {
-        self.0.unlock().ok(); // the lock then ends with the last copy
+        self.0.unlock().ok(); // after a failure, the lock ends when the last copy of the descriptor is closed
     }
 }
 
-/// Keeps other processes out until the lock is dropped. The directory is locked, because fjall locks the file `lock` itself.
+/// Keeps other processes out until the lock is dropped.
+/// The lock is taken on the directory, because fjall takes its own lock on the file named `lock`.
 pub(super) fn lock(dir: &Path) -> Result<Lock, StoreError> {
     let file = File::open(dir)?;
     match file.try_lock() {
@@ -83,7 +85,7 @@ pub(super) fn lock(dir: &Path) -> Result<Lock, StoreError> {
 
 #[cfg(test)]
 #[test]
-fn a_copy_of_its_file_does_not_keep_a_lock() {
+fn dropping_the_lock_unlocks_despite_a_duplicated_descriptor() {
     let dir = tempfile::tempdir().expect("it is made");
     let first = lock(dir.path()).expect("it is free");
     let _inherited = first.0.try_clone().expect("it is open");

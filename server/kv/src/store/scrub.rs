@@ -1,5 +1,6 @@
-//! The *scrub* of one group's LSM tree: a background check of all its bytes against the checksums in its manifest (its list of
-//! files). A tree that is *retired* (marked as deleted) is skipped.
+//! Scrubs a group's LSM tree: checks all its files in the background against the checksums in its manifest.
+//!
+//! A retired tree (one that is marked as deleted) is skipped.
 //!
 //! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
 
@@ -35,6 +36,7 @@ impl Store {
         tree: &Tree,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<(), StoreError> {
+        // `retry_on_shortage` repeats a call that lacks file descriptors, memory or a working device.
         let files = || self.space.retry_on_shortage(|| tree.files());
         for file in files()? {
             if tree.is_retired() || self.space.is_stopping() {

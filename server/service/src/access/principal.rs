@@ -96,6 +96,7 @@ impl Principal {
     /// Returns whether the new rules remove or rename one of the client's tokens, or take a role or the access to keys away.
     fn loses_access(&self, old: &Access, new: &Access) -> bool {
         let tokens = self.tokens.lock();
+        // Each item has the names of one credential under the old and the new rules. A certificate's names never change.
         let names = tokens.iter().map(|token| {
             [old, new].map(|rules| rules.tokens.get(token).and_then(ClientCertificate::names))
         });
@@ -107,6 +108,7 @@ impl Principal {
         names
             .chain(certificate_names)
             .any(|[old_names, new_names]| {
+                // A token that was removed or renamed counts as lost access.
                 let Some(names) =
                     new_names.filter(|_| old_names.is_none() || old_names == new_names)
                 else {

@@ -1,7 +1,9 @@
-//! The enrolment of a node that was started with `--join`: its requests, and the responses of the nodes that it names.
+//! Enrols a node that was started with `--join`. Both the joining node's side and the responding node's side are here.
 //!
-//! Enrolment makes the directory (the group that lists all nodes and groups) bind a node id to one data directory for ever.
-//! A seat is a machine's fixed number, under which each new disk gets a new node id.
+//! The directory is the Raft group that records all nodes and groups. To enrol, a node sends its id and its incarnation (the
+//! identity of its disk) to the nodes in `--join`. The directory then binds that id to that incarnation permanently.
+//!
+//! A new disk therefore needs a new id. A machine can have a fixed number, its seat, and ask for an unused id under that number.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -72,8 +74,8 @@ async fn ask(
                 Error::Cluster { .. } | Error::Secret(_) | Error::Banned(_) => {
                     (Code::InvalidArgument, error.to_string())
                 }
-                // This refusal is not permanent: a node that has lost power counts as connected for some seconds.
-                // An address with the same port may be this node's own.
+                // This refusal is not permanent, because a node that has lost power counts as connected for some seconds.
+                // An address with this node's port is exempt, because the node may have connected to itself.
                 Error::Duplicate(node) if address.port != transport_config.port => (
                     Code::Aborted,
                     format!(
@@ -107,12 +109,12 @@ async fn ask(
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
 }
 
-/// Asks the cluster for the node id of an empty disk in a seat. The node id in `own` is the seat's number.
-pub(crate) async fn id_for_seat(own: &Config, settings: &NodeSettings) -> Result<u32, Status> {
+/// Asks the cluster for an unused node id for this machine's empty disk. `config.node` holds the number of the seat.
+pub(crate) async fn id_for_seat(config: &Config, settings: &NodeSettings) -> Result<u32, Status> {
     let response = ask(
-        own,
+        config,
         &contacts(settings).await,
-        Question::Seat(own.node.get()),
+        Question::Seat(config.node.get()),
     )
     .await?;
     Ok(response.node_id)
@@ -136,7 +138,7 @@ impl Agent {
     /// Makes one attempt to enrol. A node that has groups asks to be adopted, which enrols it together with the other members of
     /// those groups.
     pub async fn try_to_join(&self) -> Result<(), Status> {
-        let (own, addresses) = (
+        let (config, addresses) = (
             self.node.transport.config(),
             &contacts(self.node.gate.settings()).await,
         );
@@ -144,14 +146,16 @@ impl Agent {
         let host =
             tokio::task::spawn_blocking(move || peers.iter().find_map(local_ip_towards)).await;
         let address = self.own_address(&host.ok().flatten().unwrap_or_default())?;
+        // `events` tracks the local replicas, so this node already has groups.
         if !self.node.events.is_empty() {
-            return ask(own, addresses, Question::Adopt(address.to_string()))
+            return ask(config, addresses, Question::Adopt(address.to_string()))
                 .await
                 .map(drop);
         }
         self.persist_incarnation().await?;
+        // `reached_at` fills in the addresses that this node does not advertise.
         let question = Question::Enrol(reached_at(self.own_record(), &address));
-        let response = ask(own, addresses, question).await?;
+        let response = ask(config, addresses, question).await?;
         let _enrolling = self.enrolling.lock().await;
         self.enrol(response.records.unwrap_or_default()).await
     }
@@ -210,8 +214,8 @@ impl Agent {
                 self.submit(Order::Adopt(request)).await?;
             }
             Question::Seat(seat) => {
-                // The read barrier updates the local records. Seat `n` then gets the first unused id of `n`, `n + SEAT_STRIDE`, and
-                // so on.
+                // The read barrier brings the local records up to date.
+                // Seat `n` then gets the first unused id in the sequence `n`, `n + SEAT_STRIDE`, `n + 2 * SEAT_STRIDE`, and so on.
                 self.submit(Order::Barrier(multiraft_proto::cluster::SurveyRequest {}))
                     .await?;
                 let catalog = self.records().read();

@@ -352,6 +352,7 @@ impl Config {
         }
     }
 
+    /// Builds and validates the configuration from the flags of `serve`.
     fn of(args: &ServeArgs) -> Result<Self, ConfigError> {
         let node = NodeId::new(args.node).ok_or(ConfigError::NodeZero)?;
         let mut config = Self::new(node);
@@ -546,7 +547,7 @@ impl Config {
         Ok(())
     }
 
-    /// Rejects equal ports. They would work on different hosts, but are more often a mistake.
+    /// Rejects two listeners with the same port. That would work on different addresses, but is usually a mistake.
     fn check_ports(&self) -> Result<(), ConfigError> {
         let api = ("--api-port", self.api_port);
         let raft = ("--raft-port", self.raft_port);

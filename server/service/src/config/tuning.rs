@@ -1,6 +1,6 @@
 //! The settings that were added after [`Config`] was released. A new field in that public struct would break its users.
 //!
-//! Both types become one [`NodeSettings`] here. No part of a running node reads a [`Tuning`].
+//! `NodeSettings::new` merges a [`Config`] and a [`Tuning`]. A running node reads only the resulting [`NodeSettings`].
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ pub struct Tuning {
     pub memory: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
-    /// The minimum time between the starts of two scrubs of the store. Zero disables scrubbing.
+    /// The minimum time between the starts of two scrubs (checksum checks) of the store. Zero disables scrubbing.
     pub scrub_interval: Duration,
-    /// The settings of the continuous backup. `None`: the node has no bucket.
+    /// The settings of the continuous backup. `None`: the node has no backup destination.
     #[doc(hidden)]
     pub backup: Option<BackupSettings>,
     /// The maximum number of comparisons, and of operations in each branch, of a transaction.
@@ -50,9 +50,10 @@ pub struct Tuning {
     /// A host name that resolves to further nodes to join through.
     #[doc(hidden)]
     pub join_any: Option<PeerAddress>,
-    /// Whether a seat with an empty disk waits for its id without a time limit.
+    /// Whether a node with a seat and an empty disk waits without a time limit for the cluster to assign its id.
     #[doc(hidden)]
     pub waits_for_cluster: bool,
+    /// The memory budget flags that the operator has set explicitly, even to their default values.
     pub(crate) given_budgets: Vec<&'static str>,
 }
 

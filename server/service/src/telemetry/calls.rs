@@ -18,7 +18,7 @@ use super::counts::{CallCounts, GroupCounts, MethodLabels};
 /// The node's metrics of gRPC calls.
 #[derive(Debug)]
 pub struct CallMetrics {
-    /// The labels of each method, by path, with whether the method has a stream.
+    /// Each method's labels and whether it is a streaming method, by request path.
     methods: HashMap<String, (Arc<MethodLabels>, bool)>,
     counts: Arc<CallCounts>,
 }
@@ -95,7 +95,7 @@ impl Call {
         self.code = code;
     }
 
-    /// Wraps the call's response, so that its final status is counted.
+    /// Tracks the call until its response ends, so that its final status is counted.
     pub fn follow(mut self, response: Response<Body>) -> Response<Body> {
         if let Some(code) = code_in(response.headers()) {
             self.code = code;
@@ -103,7 +103,7 @@ impl Call {
         } else if self.is_stream {
             response.map(|body| on_end(body, move |code| self.end(code)))
         } else {
-            self.code = Code::Ok; // an error comes without a body
+            self.code = Code::Ok; // a failed unary call has its status in the headers
             response
         }
     }
@@ -144,9 +144,9 @@ mod tests {
 
     use super::*;
 
-    fn lines(requests: &CallMetrics) -> Vec<String> {
+    fn lines(metrics: &CallMetrics) -> Vec<String> {
         let mut registry = Registry::default();
-        requests.register(&mut registry);
+        metrics.register(&mut registry);
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();
         let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -160,17 +160,17 @@ mod tests {
 
     #[test]
     fn calls_are_counted_by_how_they_end() {
-        let requests = CallMetrics::default();
-        assert!(requests.begin("/health").is_none());
-        assert_eq!(lines(&requests), [""; 0], "nobody has called");
-        let begin = || requests.begin("/etcdserverpb.KV/Put").unwrap();
+        let metrics = CallMetrics::default();
+        assert!(metrics.begin("/health").is_none());
+        assert_eq!(lines(&metrics), [""; 0], "nobody has called");
+        let begin = || metrics.begin("/etcdserverpb.KV/Put").unwrap();
         drop(begin().follow(Response::default()));
         drop(begin().follow(Response::default()));
         drop(begin().follow(failed(Code::ResourceExhausted)));
         drop(begin()); // the client has gone
         let put = r#"grpc_service="etcdserverpb.KV",grpc_method="Put",grpc_type="unary""#;
-        let mut told = lines(&requests);
-        told.sort();
+        let mut reported = lines(&metrics);
+        reported.sort();
         let ended = |code, count| {
             format!("grpc_server_handled_total{{{put},grpc_code=\"{code}\"}} {count}")
         };
@@ -180,17 +180,17 @@ mod tests {
             ended("ResourceExhausted", 1),
             format!("grpc_server_started_total{{{put}}} 4"),
         ];
-        assert_eq!(told, want);
+        assert_eq!(reported, want);
     }
 
     #[test]
-    fn a_stream_ends_with_its_last_answer_or_with_its_client() {
-        let requests = CallMetrics::default();
-        let begin = || requests.begin("/etcdserverpb.Watch/Watch").unwrap();
-        let answers = tokio_stream::pending::<Result<Bytes, Status>>();
-        let answers = Body::new(axum::body::Body::from_stream(answers));
-        let open = begin().follow(Response::new(answers));
-        let has = |code: &str| lines(&requests).iter().any(|line| line.contains(code));
+    fn a_stream_is_counted_when_it_fails_or_its_client_disconnects() {
+        let metrics = CallMetrics::default();
+        let begin = || metrics.begin("/etcdserverpb.Watch/Watch").unwrap();
+        let messages = tokio_stream::pending::<Result<Bytes, Status>>();
+        let messages = Body::new(axum::body::Body::from_stream(messages));
+        let open = begin().follow(Response::new(messages));
+        let has = |code: &str| lines(&metrics).iter().any(|line| line.contains(code));
         assert!(!has("Canceled"));
         drop(open);
         assert!(has("Canceled"));

@@ -183,13 +183,14 @@ fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
     }
     lines.extend(backup_line(&overview.nodes));
     lines.push(String::new());
+    // The overview has the groups in a compact encoding, which `unpack` expands.
     let groups: Vec<_> = overview
         .groups
         .iter()
         .flat_map(unpack)
         .map(|(_, health)| health)
         .collect();
-    lines.extend(map(&groups, width));
+    lines.extend(health_map(&groups, width));
     lines.push(String::new());
     lines.extend(
         overview
@@ -283,7 +284,7 @@ fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
 }
 
 /// Returns the health map: a header with the number of groups in each state, and then the groups' symbols.
-fn map(groups: &[Health], width: usize) -> Vec<String> {
+fn health_map(groups: &[Health], width: usize) -> Vec<String> {
     let groups_per_cell = groups.len().div_ceil(width * MAP_LINES).max(1);
     let mut sorted = groups.to_vec();
     sorted.sort_unstable();
@@ -349,6 +350,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
             visible_values.iter().rev().map(bar).collect::<String>()
         )
     }));
+    // `units` is the group's load in request units per second, the measure that rate limits use.
     let busiest = activity.busiest.iter().map(|load| {
         let group = group_name(load.group_id, &load.name);
         format!(

@@ -1,8 +1,7 @@
 //! `etcdserverpb.Maintenance`: a replica's status, alarms, hashes and snapshots, and leadership transfer.
 //!
-//! The [`Gate`] is the path to a group's log and state. Its `admit` checks the caller's permission, `barrier` waits for a
-//! linearizable (`false`) or serializable (`true`) read, `ask` queries the state machine, and `sign_for` fills in a response
-//! header.
+//! Requests reach a group through the [`Gate`]. Its `admit` checks the caller's permission and returns the selected group, and its
+//! `ask` queries the local state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,6 +105,7 @@ impl<B: Backend> MaintenanceService<B> {
 
     /// Waits until this replica has applied all acknowledged writes. Without a quorum, the local state is used.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
+        // `barrier` waits until a read may run. Its flag selects a serializable (`true`) or a linearizable (`false`) read.
         if !self.gate.backend().has_leader(group) || self.gate.barrier(group, false).await.is_err()
         {
             self.gate.barrier(group, true).await?;
@@ -113,6 +113,7 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(())
     }
 
+    /// Returns the hash of the local replica's keys at `revision`, with a complete response header.
     async fn hash_at_revision(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
         self.gate.barrier(group, true).await?;
         let hash = self
@@ -120,6 +121,7 @@ impl<B: Backend> MaintenanceService<B> {
             .ask(group, move |machine| machine.hash(group, revision));
         let mut hash = hash.await?;
         let mut header = Some(hash.header);
+        // `sign_for` fills in the response header.
         self.gate.sign_for(group, &mut header);
         hash.header = header.unwrap_or_default();
         Ok(hash)
@@ -134,6 +136,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     /// and needs no disarming. CORRUPT and the alarms that clients raise are stored in the group's state.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
         let is_get = request.get_ref().action == AlarmAction::Get as i32;
+        // Any authenticated ("known") user may list the alarms.
         let permission = if is_get { Need::Known } else { Need::Root };
         let group = self.gate.admit(&request, permission.clone()).await?;
         self.catch_up(group).await?;
@@ -147,8 +150,10 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let is_raised_by_client = self.client_alarms(group).await?.contains(&alarm);
         let mut alarms = self.alarms(group).await?;
         match AlarmAction::try_from(request.action) {
+            // The alarm type `None` selects all alarms.
             Ok(AlarmAction::Get) => alarms
                 .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
+            // The alarm type `None` activates nothing, so the response is empty.
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
             // Raise or disarm a client's alarm, through the log.
             Ok(action) if action == AlarmAction::Activate || is_raised_by_client => {
@@ -240,6 +245,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         Ok(Response::new(HashKvResponse {
             header: Some(hash.header),
             hash: hash.hash,
+            // etcd reports -1 if the history was never compacted.
             compact_revision: if hash.compacted == 0 {
                 -1
             } else {
@@ -250,17 +256,19 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
+        // The barriers of this gate fail if the group has lost the name by which the request selects it.
         let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        // Only an operator may export without a quorum, because such a replica may have missed a change of the access rules.
-        // On a node that runs as an etcd member, root is the only operator.
+        // Only an operator may export without a quorum, because the replica may then have missed a change of the access rules.
+        // The user root is the operator of a node that runs as an etcd member. On other nodes, the caller needs the operator role,
+        // and must not use a group's dedicated port (`PortGroup`).
         let is_operator = self.gate.mode().is_root_operator()
             || (request.extensions().get::<PortGroup>().is_none()
                 && self
                     .gate
                     .check_role(request.extensions(), Role::Operate)
                     .is_ok());
-        // The log index that the snapshot must include.
+        // The log index that the snapshot must include. `copy_point` falls back to the local state if the group has no leader.
         let index = if is_operator {
             gate.copy_point(group).await?.index
         } else {
@@ -270,6 +278,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
+        // Each part of the snapshot is charged to the token bucket that limits the group's request rate.
         let tenant = self.gate.tenant(group);
         let rate_limited_parts = self.operations.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);
@@ -322,7 +331,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 version: CLUSTER_VERSION.to_owned(),
             }));
         }
-        Err(match minor(&request.version) {
+        Err(match parse_major_minor(&request.version) {
             None => Status::invalid_argument("etcdserver: wrong downgrade target version format"),
             Some((3, 6)) => Status::unimplemented(
                 "multiraft: a group does not become an etcd 3.6, but one can be restored from its snapshot",
@@ -343,7 +352,7 @@ fn alarm_text(AlarmMember { member_id, alarm }: AlarmMember) -> String {
 }
 
 /// Returns the major and minor number of a version such as `3.5`, `3.5.1` or `3.5.0-rc.1`.
-fn minor(version: &str) -> Option<(u64, u64)> {
+fn parse_major_minor(version: &str) -> Option<(u64, u64)> {
     let release = version.split(['-', '+']).next()?;
     let numbers = release.split('.').map(|number| number.parse().ok());
     match numbers.collect::<Option<Vec<u64>>>()?[..] {

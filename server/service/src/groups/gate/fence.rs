@@ -1,7 +1,10 @@
-//! Checks calls against their group's fence: a log entry after which the group refuses its former name, or all clients.
+//! Keeps a call from reaching a group that was renamed, deleted or replaced.
 //!
-//! A node resolves a name from its own copy of the cluster's records, which may be stale.
-//! The group's own log therefore decides whether the call is served. See [`multiraft_kv::fence`].
+//! A node resolves a group's name from its own copy of the cluster's records, which may be stale. The group's own log therefore
+//! has a fence: an entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
+//!
+//! Each call gets its own copy of the [`Gate`], through which requests reach their groups. The copy stores the name that the client
+//! used in `chosen`, so that later reads and writes of the call can be checked against the fence.
 
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
@@ -14,7 +17,8 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Gate<B> {
-    /// As [`Self::sender`], but also returns a gate for the rest of this call, which holds the chosen name.
+    /// Returns a gate for the rest of this call, the selected group and the client's credentials. Fails where [`Self::sender`]
+    /// does.
     pub(crate) fn enter<T>(
         &self,
         request: &Request<T>,
@@ -46,14 +50,15 @@ impl<B: Backend> Gate<B> {
             .with_fence(group, |fence, _| fence.is_some())
     }
 
-    /// Checks this call against the group's name and fence, as far as they are applied on this node.
+    /// Checks this call against the group's name and fence in the locally applied state.
     pub(crate) fn check_fence(&self, group: GroupId) -> Result<(), Status> {
         let admits = |fence, name: &str| fence::admits(fence, name, self.chosen());
         let is_admitted = self.backend.machine().with_fence(group, admits);
         is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
 
-    /// Whether a serializable read needs no quorum. A node that is cut off cannot know that a name has moved to another tenant.
+    /// Whether a serializable read can be served without a quorum. A node that has no contact with the leader of the cluster's
+    /// records cannot trust a name, because the name may belong to another group by now.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
         let is_name_current =
@@ -66,7 +71,7 @@ impl<B: Backend> Gate<B> {
         let pending = PendingRead::begin(self, group);
         let read_index = self.backend.read_barrier(group).await?;
         drop(pending);
-        // A replica that has got its first snapshot during this wait must still catch up with the log.
+        // A replica that received its first snapshot during this wait must still catch up with the log.
         self.backend.catch_up(group).await?;
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
@@ -74,8 +79,9 @@ impl<B: Backend> Gate<B> {
         self.check_fence(group).map(|()| read_index)
     }
 
-    /// Adds the client's name for the group to a command.
-    /// Only a node that is enrolled in a directory (the group that lists all groups) adds it, because no other node logs fences.
+    /// Adds the name that the client used to a command, so that the group can check it against its fence when it applies the
+    /// command. Only a node that is enrolled in a directory (the cluster's metadata group) adds the name, because no other node
+    /// logs fences.
     pub(super) fn addressed(&self, command: Bytes) -> Bytes {
         match self.chosen() {
             Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
@@ -83,9 +89,10 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Fails if the group had lost the client's name when it applied a command.
-    /// A group without a fence applies the command under any name, so the write has taken effect. The client then gets a timeout,
-    /// which means an unknown outcome.
+    /// Fails if the group no longer had the name that the client used when it applied a command.
+    ///
+    /// A group with a fence has refused such a command. A group without a fence has applied it, so the client gets a timeout, which
+    /// means that the outcome is unknown.
     pub(super) fn check_outcome(
         &self,
         group: GroupId,

@@ -1,4 +1,6 @@
-//! The gate's checks for a replica that is still catching up, has no quorum, or is on an unhealthy node.
+//! Decides whether a replica may serve a request while it is catching up, has no quorum, or is on an unhealthy node.
+//!
+//! These are methods of the [`Gate`], through which every request reaches its group. Its `barrier` waits until a read may run.
 
 use std::time::Duration;
 
@@ -26,7 +28,8 @@ pub(crate) struct CopyPoint {
 
 impl<B: Backend> Gate<B> {
     /// Waits until the replica has caught up, so that its access rules are current.
-    /// A request that any known user may send, such as for the status, does not wait if the replica has no state.
+    /// `Need::Known` marks a request that any authenticated user may send, such as a status request. It does not wait if the
+    /// replica has no readable state, which `check_local` reports.
     pub(super) async fn await_rules(&self, group: GroupId, need: &Need) -> Result<(), Status> {
         if *need == Need::Known && self.backend.check_local(group).is_err() {
             return Ok(());
@@ -34,7 +37,7 @@ impl<B: Backend> Gate<B> {
         self.await_current(group).await
     }
 
-    /// Admits a request for a group's members, even without a leader.
+    /// Checks the caller's permission to list a group's members, and returns the group. This works even without a leader.
     /// The members are not part of the group's data, and an operator needs them to begin a recovery.
     pub(crate) async fn admit_without_quorum<T: Sync>(
         &self,
@@ -44,6 +47,7 @@ impl<B: Backend> Gate<B> {
         if self.backend.has_leader(group) || self.backend.check_local(group).is_err() {
             return self.admit(request, Need::Known).await;
         }
+        // Without a leader, the locally applied access rules decide, however stale they are.
         self.check_applied(group, &from, Need::Known).await?;
         Ok(group)
     }
@@ -54,7 +58,7 @@ impl<B: Backend> Gate<B> {
         self.check_still_current(group)
     }
 
-    /// Refuses the result of a read if the replica's state began to be replaced while the read waited for a thread or for memory.
+    /// Fails if the replica is no longer up to date. Its state can be replaced while a read waits for a thread or for memory.
     pub(super) fn check_still_current(&self, group: GroupId) -> Result<(), Status> {
         if self.backend.is_current(group) {
             return Ok(());
@@ -83,13 +87,15 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Waits until a stream should move to another member, and returns the status that ends it.
+    /// Waits until a client's stream should move to another member, and returns the status that ends the stream.
     pub(crate) async fn evicted(&self, group: GroupId) -> Status {
+        // `alarm` fires each second while the group is out of service on this node.
         let (outage_signal, mut outage) = (self.alarm(group), Outage::default());
         let mut last_revision = None;
         loop {
             outage_signal.notified().await;
-            // A replica on a slow disk keeps its streams if it still applies entries, unless other nodes should be preferred.
+            // `Stuck` means that the disk is slow. The outage timer restarts if the replica still applies entries, unless
+            // `check_useful` says that load balancers should prefer other nodes.
             let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
             if std::mem::replace(&mut last_revision, applied_revision) != applied_revision
                 && self.backend.condition() == NodeCondition::Stuck
@@ -117,7 +123,7 @@ impl<B: Backend> Gate<B> {
         })
     }
 
-    /// Whether the client's certificate names the user `root`. No change of a group's access rules takes that right away.
+    /// Whether the client's certificate names the user `root`. Such a client stays root whatever the group's access rules become.
     pub(crate) fn is_certified_root<T>(&self, request: &Request<T>) -> bool {
         let from = self.credentials(request.metadata(), request.extensions());
         matches!(from, Ok(Credentials::CommonName(name)) if name == "root")

@@ -2,8 +2,8 @@
 //!
 //! The routing functions return `None` for a call that stays on this node, and an error for a call that this node refuses.
 //!
-//! The directory is the Raft group that holds the cluster's metadata. An enrolled node has a copy of its records, the
-//! [`Catalog`]. A replica's [`Fitness`] says how well it can serve a call. A witness is a member that votes but stores no data.
+//! The directory is the Raft group that holds the cluster's metadata. A node that is enrolled in it finds a group's members in its
+//! copy of that metadata, the [`Catalog`]. Any other node knows only its local replicas, whose states are in `node.events`.
 
 use std::time::{Duration, Instant};
 
@@ -45,8 +45,8 @@ pub(crate) enum Protocol {
 }
 
 impl Forwarder {
-    /// Routes an identified client's request. A request that this node's access rules refuse stays here, so that its service
-    /// refuses and audits it.
+    /// Routes the request of an authenticated client. A request that this node's access rules refuse is not forwarded, so that the
+    /// local service refuses it and writes it to the audit log.
     pub fn route<B>(
         &self,
         request: &mut Request<B>,
@@ -55,7 +55,8 @@ impl Forwarder {
     ) -> RouteResult {
         let is_enrolled = self.agent.is_enrolled();
         let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
-        // Without a directory, the `multiraft` command line expects each node to respond itself, so its calls are not forwarded.
+        // Without a directory, only the calls of etcd's clients are forwarded. The `multiraft` command line expects a response from
+        // the node that it has addressed.
         let is_for_any_member =
             method.is_forwardable() && matches!(protocol, Protocol::BalancedGrpc | Protocol::Json);
         if !(is_enrolled || is_joining || is_for_any_member) {
@@ -74,14 +75,15 @@ impl Forwarder {
                 let reason = "this node is not enrolled yet: ask another node".to_owned();
                 return Err(BackendError::Unavailable(reason).into());
             }
+            // The empty closure skips the audit of a refusal, which the local service writes.
             let call = self.node.gate.resolve(metadata, extensions, || {});
             let group = call.map(|call| call.group);
             Ok(self.route_to_group(group, metadata, extensions, method))
         })
     }
 
-    /// Routes a request for an HTTP page. A request that selects no group is about this node, unless the cluster
-    /// has the default group.
+    /// Routes a request for an HTTP page. A request that selects no group is forwarded only if another node may have the default
+    /// group.
     fn route_page<B>(&self, request: &mut Request<B>) -> Option<ForwardTarget> {
         let gate = &self.node.gate;
         let metadata = metadata_of(request).ok()?;
@@ -90,6 +92,7 @@ impl Forwarder {
         if !is_selected && request.uri().path() == "/metrics" {
             return None;
         }
+        // `meant_by` resolves the selected group as for a health check. A page has no gRPC method, hence the empty path below.
         let group = gate.meant_by(&metadata, extensions);
         let target = self.route_to_group(group, &metadata, extensions, Method::of(""))?;
         (is_selected || matches!(target, ForwardTarget::Nodes(_))).then_some(target)
@@ -112,6 +115,7 @@ impl Forwarder {
         let node = node.ok_or_else(|| {
             Status::invalid_argument(format!("metadata {NODE_METADATA} must be a node's id"))
         })?;
+        // `PortGroup` marks a call that arrived at a group's dedicated port. Such a call must not reach other nodes.
         let is_refused = extensions.get::<PortGroup>().is_some()
             || self
                 .node
@@ -149,9 +153,10 @@ impl Forwarder {
         let record = id
             .and_then(|id| catalog.group(id.0))
             .filter(|record| is_live(record));
+        // The fitness says how well the local replica can serve this call.
         let local_fitness = id.map_or(Fitness::Unable, |id| {
             match self.fitness_for(method, id, record) {
-                // This replica would refuse the call, and may be the only one without a leader.
+                // The call requires a leader, and this replica knows none. Another member may know one.
                 Fitness::Fit
                     if method.is_forwardable() && self.node.gate.lacks_leader(id, metadata) =>
                 {
@@ -166,13 +171,15 @@ impl Forwarder {
         if id.is_some_and(|id| events.is_in_conflict(id)) {
             return None; // the other members' history conflicts with this replica's
         }
+        // Neither the catalog nor a local replica knows the group. (`term` is `None` without a local replica.)
         if catalog.cluster().is_some()
             && record.is_none()
             && id.and_then(|id| events.term(id)).is_none()
         {
             return Some(ForwardTarget::Unknown);
         }
-        // If the id is unknown, no check has compared the requested group with the one in the client's certificate yet.
+        // The group that the request selects must match the one in the client's certificate. For an unknown id, this is the first
+        // such check.
         let group = self
             .agreed_group_ref(metadata, extensions)
             .ok()?
@@ -185,8 +192,8 @@ impl Forwarder {
         }))
     }
 
-    /// Returns the local replica's fitness for `method`. A request about one member, such as its status, is also served by a
-    /// member that serves no data.
+    /// Returns the local replica's fitness for `method`. A request about the member itself, such as its status, needs no data, so
+    /// even a witness (a voter without data) can serve it.
     fn fitness_for(&self, method: Method, group: GroupId, record: Option<&GroupRecord>) -> Fitness {
         if method.is_forwardable() {
             return self.fitness(group);
@@ -222,6 +229,7 @@ impl Forwarder {
             (None, Some(id)) => events.other_data_members(id),
             (None, None) => self.members_of_all_groups(), // names are part of a group's data, which a witness never has
         };
+        // `Candidate` describes a possible forwarding target to `rank`. It has nothing to do with elections.
         let candidate = |node: NodeId, address: &PeerAddress| Candidate {
             node,
             is_down: self.agent.links.is_down(node, address),
@@ -258,8 +266,8 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Fails with UNAVAILABLE while a local replica has neither state nor a record in the directory, because an unknown name
-    /// could be that replica's. A witness is in this condition while its existing group is being added to the directory.
+    /// Fails with UNAVAILABLE if a local replica has neither state nor a record in the directory, because an unknown group name
+    /// could belong to that replica. This happens to a witness while its group is being added to the directory.
     pub(super) fn check_all_recorded(&self) -> Result<(), Status> {
         let (events, catalog) = (&self.node.events, self.node.gate.backend().catalog());
         let is_unknown = |group: &GroupId| {
@@ -273,6 +281,7 @@ impl Forwarder {
         Ok(())
     }
 
+    /// Returns the remote members with data of all local groups. The list is cached for [`MEMBER_CACHE_TTL`].
     fn members_of_all_groups(&self) -> Members {
         let mut list = self.members_of_all_groups.lock();
         list.take_if(|(listed_at, _)| listed_at.elapsed() > MEMBER_CACHE_TTL);
@@ -282,7 +291,7 @@ impl Forwarder {
 
     /// Returns the group id or name on which a request and its client's certificate agree, or `None` if they differ.
     ///
-    /// This node's routes apply. The member may have another default group, and other domains.
+    /// This node's default group and domains apply, because those of the target member may differ.
     fn agreed_group_ref(
         &self,
         metadata: &MetadataMap,

@@ -16,8 +16,8 @@ use super::BackupPermit;
 
 /// The largest part that is accepted.
 const MAX_PART_BYTES: usize = 1 << 20;
-/// The spooled file is synced in steps of this size, although it need not survive a crash. Otherwise: 1. gigabytes of dirty
-/// pages pile up; 2. the kernel writes them at once; 3. the log's syncs wait behind them, and all groups of the node stall.
+/// The spooled file is synced in steps of this size, although it need not survive a crash. Without these syncs, the kernel would
+/// flush gigabytes of dirty pages at once. The Raft log's syncs would wait behind them, and all groups of the node would stall.
 const SYNC_BYTES: u64 = 16 << 20;
 const HASH_BYTES: usize = 32;
 /// The length of an etcd database is a multiple of this size. As in etcd, a remainder of 32 bytes shows that a hash follows.
@@ -27,6 +27,7 @@ const MAX_LISTED_KEYS: usize = 10;
 
 /// An incoming backup, which the engine writes as the snapshot of the new group.
 pub(super) struct Upload {
+    /// The parts of the backup. `None` marks its end. If the channel closes before that, the upload is incomplete.
     pub parts: mpsc::Receiver<Option<Vec<u8>>>,
     /// The directory for the spooled file.
     pub dir: PathBuf,
@@ -34,11 +35,11 @@ pub(super) struct Upload {
     pub claim: Claim,
     /// The group's quota, in bytes. 0 means no limit.
     pub quota: u64,
-    /// Whether the data may exceed the quota. The restore of an existing tenant must not be refused.
+    /// Whether the data may exceed the quota. It is set when the backup replaces an existing group, which must not be refused.
     pub may_be_full: bool,
     /// The amount by which the revision is raised.
     pub bump: Bump,
-    /// Receives the response once the upload is complete and verified. It is closed when the client has left.
+    /// The channel for the response, which is sent once the upload is verified. It is closed when the client has disconnected.
     pub done: Option<oneshot::Sender<ImportResponse>>,
     /// The import's permits. They are held until the group has started, or the failed import is cleaned up.
     pub _held: (BackupPermit, OwnedSemaphorePermit),
@@ -65,6 +66,7 @@ impl SnapshotView for Upload {
             },
         )?;
         let is_full = self.check_quota(imported.restored)?;
+        // The upload is accepted, so the space for the group's state is reserved with the highest priority.
         self.claim
             .extend(Priority::Accepted, imported.restored.bytes)?;
         let listed = imported.oversized.iter().take(MAX_LISTED_KEYS);
@@ -86,7 +88,7 @@ impl Upload {
         let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
         let mut next = self.next_part()?;
         let framing = if next.as_deref().is_some_and(legacy::is_header) {
-            spool.take(&legacy::MAGIC)?;
+            spool.append(&legacy::MAGIC)?;
             Framing::LegacyParts
         } else {
             Framing::File
@@ -101,11 +103,12 @@ impl Upload {
                 // The reader refuses a part that is too long.
                 Framing::LegacyParts => {
                     let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-                    spool.take(&length.to_le_bytes())?;
+                    spool.append(&length.to_le_bytes())?;
                 }
             }
+            // On a nearly full disk, the upload is refused at the same point as clients' puts.
             self.claim.extend(Priority::Puts, data.len() as u64)?;
-            spool.take(&data)?;
+            spool.append(&data)?;
             self.claim.on_written(data.len() as u64);
             next = self.next_part()?;
         }
@@ -117,8 +120,8 @@ impl Upload {
         part.ok_or_else(|| invalid("it did not come whole"))
     }
 
-    /// Refuses data that reaches the quota, unless `may_be_full` is set, because the group could accept hardly any put.
-    /// Returns whether the group is full.
+    /// Returns whether the data reaches the quota. That is an error unless `may_be_full` is set, because the new group would refuse
+    /// almost every put.
     fn check_quota(&self, restored: Restored) -> io::Result<bool> {
         let is_full = self.quota != 0 && restored.bytes >= self.quota;
         if !is_full || self.may_be_full {
@@ -186,13 +189,13 @@ impl SpoolFile {
     }
 
     /// Appends data. The last [`HASH_BYTES`] stay in `tail`.
-    fn take(&mut self, data: &[u8]) -> io::Result<()> {
+    fn append(&mut self, data: &[u8]) -> io::Result<()> {
         self.tail.extend_from_slice(data);
-        self.write(self.tail.len().saturating_sub(HASH_BYTES))
+        self.flush_tail(self.tail.len().saturating_sub(HASH_BYTES))
     }
 
     /// Moves the first `count` bytes of `tail` into the file.
-    fn write(&mut self, count: usize) -> io::Result<()> {
+    fn flush_tail(&mut self, count: usize) -> io::Result<()> {
         let flushed = &self.tail[..count];
         self.file.write_all(flushed)?;
         self.hasher.update(flushed);
@@ -210,12 +213,13 @@ impl SpoolFile {
         let mut magic = [0; legacy::MAGIC.len()];
         let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;
         let (imported, bytes, sha256) = if is_legacy {
-            self.write(self.tail.len())?;
+            self.flush_tail(self.tail.len())?;
             self.file.rewind()?;
             let (imported, checksum) = legacy::import_bumped(BufReader::new(self.file), bump, out)?;
             (imported, checksum.bytes, checksum.sha256)
         } else {
             let (file, bytes, sha256) = self.end()?;
+            // `multiraft etcd` keeps a placeholder file at the path of etcd's database. That file contains no data.
             if backup::is_placeholder(&file)? {
                 return Err(io::Error::new(ErrorKind::InvalidData, backup::PLACEHOLDER));
             }
@@ -234,7 +238,7 @@ impl SpoolFile {
     fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
         let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.tail.len() == HASH_BYTES;
         if !has_hash {
-            self.write(self.tail.len())?;
+            self.flush_tail(self.tail.len())?;
         }
         let sha256 = self.hasher.finalize().to_vec();
         if has_hash && sha256 != self.tail {
@@ -260,7 +264,7 @@ mod tests {
         // The device takes each write and refuses each sync, so the first error marks the first sync.
         let mut incoming = SpoolFile::new(File::create("/dev/null").expect("it exists"));
         let part = vec![0; MAX_PART_BYTES];
-        let error = (0..32).find_map(|_| incoming.take(&part).err());
+        let error = (0..32).find_map(|_| incoming.append(&part).err());
         assert_eq!(error.map(|it| it.kind()), Some(ErrorKind::InvalidInput));
         assert!(incoming.bytes >= SYNC_BYTES);
     }

@@ -1,9 +1,7 @@
-//! Unsynced watchers: those that start at a past revision.
+//! Finds the first matching change for each unsynced watcher, which is a watcher that starts at a past revision.
 //!
-//! They share one scan of the history, which finds the first match of each watcher whose start revision it passes.
-//!
-//! A [`Wait`] is a watcher's registration for its next match. When it ends, it is put into the [`Inbox`] of the session that
-//! serves the watcher's stream.
+//! Each such watcher registers a [`Wait`] for its key range. All waits share one scan of the history. When the scan finds a match,
+//! the wait ends: it moves to the [`Inbox`] of the watcher's session (the task that serves its stream), which sends the events.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,6 +21,7 @@ pub(super) struct Unsynced {
 }
 
 impl Unsynced {
+    /// Adds a wait. `wait.next` is the first revision that still has to be scanned for it.
     pub fn insert(&mut self, range: KeyRange, wait: Wait, inbox: Arc<Inbox>) {
         self.revisions.insert(wait.serial, wait.next);
         self.waits
@@ -35,7 +34,8 @@ impl Unsynced {
         }
     }
 
-    /// Returns the revision of the watcher that is least behind if `is_newest`, and otherwise of the one that is most behind.
+    /// Returns the revision at which the next scan starts: that of the newest wait if `is_newest`, and otherwise that of the
+    /// oldest. The caller alternates between both, so that a watcher that is slightly behind never waits for a long scan.
     pub fn next_scan(&self, is_newest: bool) -> Option<i64> {
         let mut revisions = self.waits.keys().map(|(next, _)| *next);
         if is_newest {
@@ -56,17 +56,18 @@ impl Unsynced {
         self.waits.remove(&key)
     }
 
-    /// Ends the waits at revision `from`, from which the history cannot be read. Each session then gets the error from its own
-    /// read.
+    /// Ends the waits at revision `from`, because the history cannot be read there. Each session then repeats the read, and so gets
+    /// the error itself.
     pub fn wake_at(&mut self, from: i64) {
         while let Some((_, wait, inbox)) = self.pop(from, from) {
             inbox.end(wait);
         }
     }
 
-    /// Matches the keys of the revisions `from..next`, and returns the number of waits that took part.
+    /// Matches the waits in the revisions `from..next` against the keys that `changed` there. Returns the number of those waits.
     ///
-    /// A wait ends at its first match, or when it has passed the revision `dispatcher_position`.
+    /// A wait ends at its first match. It also ends when it has caught up, which means that the scan has passed
+    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers.
     pub fn scan(
         &mut self,
         from: i64,
@@ -79,6 +80,7 @@ impl Unsynced {
         // The final item has no key. It adds the waits that start after the last change.
         for (revision, key) in keys.chain([(next - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
+                // The read has just found this revision in the history, so it is not compacted.
                 participating.insert(
                     range,
                     Wait {
@@ -110,8 +112,9 @@ mod tests {
     use crate::api::etcd::watch::ranges::single;
 
     #[test]
-    fn a_scan_serves_the_waits_that_it_passes_and_no_others() {
+    fn a_scan_matches_only_the_waits_in_its_revision_range() {
         let (mut unsynced, inbox) = (Unsynced::default(), Arc::<Inbox>::default());
+        // The key and the start revision of each wait. The position in the list is its serial number.
         let starts = [
             ("a", 1),
             ("a", 10),
@@ -141,7 +144,7 @@ mod tests {
         assert_eq!(unsynced.scan(10, &changed, 20, 99), 3);
         assert_eq!(ended(), [(1, 11, false), (2, 14, false)]);
 
-        // The newest one need not wait for the oldest.
+        // The newest wait can be scanned before the oldest one.
         assert_eq!(
             [true, false].map(|is_newest| unsynced.next_scan(is_newest)),
             [Some(90), Some(1)]
