@@ -39,22 +39,22 @@ mod tests {
 
     use super::*;
 
-    /// A signal reaches all tests of its process, so this test runs again in a process of its own.
+    /// A signal reaches all tests in a process, so this test starts a child process that runs only this test.
     #[tokio::test]
     async fn a_signal_that_comes_while_nobody_waits_is_not_lost() {
         const ALONE: &str = "STOP_TEST_ALONE";
         if std::env::var_os(ALONE).is_none() {
-            let mut alone = Command::new(std::env::current_exe().expect("it has a path"));
-            let alone = alone.arg("stop::tests::a_signal").env(ALONE, "1").output();
-            let said = alone.expect("it starts").stdout;
-            let said = String::from_utf8_lossy(&said);
-            assert!(said.contains("ok. 1 passed"), "{said}");
+            let mut child = Command::new(std::env::current_exe().expect("it has a path"));
+            let child = child.arg("stop::tests::a_signal").env(ALONE, "1").output();
+            let stdout = child.expect("it starts").stdout;
+            let stdout = String::from_utf8_lossy(&stdout);
+            assert!(stdout.contains("ok. 1 passed"), "{stdout}");
             return;
         }
         for name in ["-INT", "-TERM"] {
             let mut signals = StopSignals::new().expect("they can be had");
-            let own = id().to_string();
-            let sent = Command::new("kill").args([name, &own]).status();
+            let own_pid = id().to_string();
+            let sent = Command::new("kill").args([name, &own_pid]).status();
             assert!(sent.expect("there is kill").success());
             tokio::time::sleep(Duration::from_millis(20)).await;
             let seen = tokio::time::timeout(Duration::from_secs(30), signals.recv());

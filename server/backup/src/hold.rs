@@ -1,23 +1,23 @@
 //! Suspends the deletion of old backups after a node's start and after a jump of its wall clock.
 //!
-//! Otherwise: 1. a single node has its bucket on a local disk, so both share one clock; 2. that clock jumps ahead by a week;
-//! 3. all backups but the newest ones look expired.
+//! Such a suspension is a *hold*. It protects against a wrong clock: 1. a single node stores its backups on a local disk, so their
+//! ages come from its own clock; 2. that clock jumps ahead by a week; 3. all backups but the newest ones look expired.
 
 use std::time::Duration;
 
 use crate::retention::Keep;
 use crate::time::Time;
 
-/// The smallest clock jump that counts. A smaller one may be a pause between the readings of the two clocks.
+/// The smallest change that counts as a clock jump. A smaller one may be a pause between reading the wall and monotonic clocks.
 const MIN_CLOCK_JUMP: Duration = Duration::from_secs(60);
-/// The time after its boot within which a machine has synchronised its clock.
+/// Upper bound for the hold after a start. A machine is assumed to synchronise its clock within this time after booting.
 const HOLD_AFTER_START: Duration = Duration::from_secs(3600);
 
 /// Tracks until when deletions are suspended.
 pub struct Hold {
     /// The retention time.
     keep: Keep,
-    /// The wall time at the monotonic clock's zero, as of the last reading.
+    /// The wall time minus the monotonic time at the last reading. A jump of the wall clock changes this difference.
     origin: Option<Time>,
     /// The end of the hold, by the monotonic clock.
     end: Duration,
@@ -38,7 +38,9 @@ impl Hold {
     pub fn look(&mut self, wall: Time, monotonic: Duration) -> Option<Duration> {
         let origin = wall.minus(monotonic);
         match self.origin.replace(origin) {
+            // The first reading follows the node's start. `period` is the interval between two rounds of deletions.
             None => self.end = monotonic + self.keep.period().min(HOLD_AFTER_START),
+            // `margin` is the extra time for which backups are kept after they expire, so a smaller jump is harmless.
             Some(last) if last < origin.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) => {
                 tracing::warn!(
                     "the clock has jumped ahead, so this node deletes no backup for the time of --backup-keep"

@@ -1,5 +1,6 @@
-//! Records when a leader reached each revision that it has not uploaded yet, so that a restore can resolve a time to a revision.
-//! One such pair of time and revision is a mark.
+//! Records when a group reached each revision, so that a restore can translate a time into a revision.
+//!
+//! A *mark* is one pair of a time and a revision. The leader keeps its marks in memory until it uploads them to the backup bucket.
 
 use crate::object::Mark;
 use crate::time::Time;
@@ -28,9 +29,9 @@ impl Marks {
         self.behind_since.get_or_insert(now);
     }
 
-    /// Records the revision that the group had just before `now`. `None` means that it has not changed since the node's start.
+    /// Records the revision that the group had just before `now`. A `revision` of `None` means no change since the node's start.
     pub fn sample(&mut self, now: Time, revision: Option<i64>) {
-        // A clock that goes back must not hide the backup's lag until the clock has caught up.
+        // If the clock goes back, `behind_since` follows it. Otherwise the backup would show no lag until the clock has caught up.
         self.behind_since = self.behind_since.map(|since| since.min(now));
         let known = self.last.map(|last| last.revision);
         let Some(revision) = revision.max(known) else {
@@ -45,7 +46,7 @@ impl Marks {
             return;
         }
         if self.list.is_empty() {
-            // Keep the last mark of an idle period. That period can then be restored even if a gap in the backup follows.
+            // The previous mark ends an idle period. It is kept, so that the period can be restored even if later changes are lost.
             self.list.extend(previous_mark);
         } else if self.list.len() >= MAX_MARKS {
             self.thin();
@@ -54,7 +55,8 @@ impl Marks {
         self.note_behind(now);
     }
 
-    /// Keeps the first mark, and the last mark of each time step. The step doubles as the outage gets longer.
+    /// Drops marks to make room. Time is divided into equal steps, and only the first mark and the last mark of each step are kept.
+    /// The step doubles as the outage gets longer.
     fn thin(&mut self) {
         let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
         let span = last.millis.abs_diff(first.millis);

@@ -1,4 +1,4 @@
-//! Formats ids, names and errors from nodes for messages.
+//! Formats ids, names and gRPC errors for display in messages.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -89,7 +89,7 @@ pub fn connect_failure(endpoint: &str, error: &tonic::transport::Error) -> Strin
     format!("connect to {endpoint} (UNAVAILABLE): {}", root_cause(error))
 }
 
-/// Returns the message for a call that has ended with an error status.
+/// Returns the message for a call that has ended with an error status. `what` names the operation.
 pub fn call_failure(what: &str, endpoint: &str, status: &Status) -> String {
     format!(
         "{what} at {endpoint} ({}): {}",

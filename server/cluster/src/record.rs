@@ -1,7 +1,6 @@
-//! The ranges of group ids, and helpers that read a single record.
+//! The ranges of group ids, and helpers that read the record of one group.
 //!
-//! The records are stored in the directory, which is the cluster's metadata group. A `Sighting` is one replica's description of
-//! its group.
+//! The records are stored in the *directory*, which is the cluster's metadata group.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::group_record::State;
@@ -12,13 +11,14 @@ use multiraft_server_client::address::parse_host;
 pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
 /// Group ids from this one upwards are reserved for the directory's own group.
 pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
-/// How long the data of a deleted group is kept, and the export of a replica that a quorum recovery has left out.
+/// How long the data of a deleted group is kept. The same time applies to data exported from a replica that a quorum recovery has
+/// excluded.
 pub(crate) const RETENTION_MILLIS: u64 = 24 * 3600 * 1000;
 
-/// Returns the id of the directory's group. Each recovery starts a new generation with a new id, because a node never bootstraps
-/// an id twice.
+/// Returns the id of the directory's group. Each recovery of the directory starts a new generation with a new id, because a node
+/// never bootstraps an id twice.
 ///
-/// The step of two avoids `u32::MAX - 1`, which stands for "no default group".
+/// The ids fall in steps of two to skip `u32::MAX - 1`, which stands for "no default group".
 pub fn directory_group(generation: u32) -> u32 {
     u32::MAX - 2 * generation
 }
@@ -33,7 +33,7 @@ pub fn is_live(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Creating | State::Active)
 }
 
-/// Whether a group must refuse all clients, because it is deleted or an import (its successor) is replacing it.
+/// Whether a group must refuse all clients, because it is deleted, or another group with imported data (`successor`) replaces it.
 pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
     !is_live(group) || group.successor != 0
 }
@@ -48,7 +48,10 @@ pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     current.chain(move_target)
 }
 
-/// Whether a replica belongs to the group of a record. Two groups that were bootstrapped by hand can have one id.
+/// Whether a replica, as it describes itself in a `Sighting`, belongs to the group of a record with the same id.
+///
+/// Ids that the directory allocates are unique. Two manually bootstrapped groups can have the same id, so for those the replica and
+/// the record must have a member in common.
 pub fn same_group(record: &GroupRecord, replica: &Sighting) -> bool {
     let mut replica_members = replica.nodes.iter().chain(&replica.other_members);
     record.group_id >= FIRST_GROUP_ID

@@ -21,23 +21,23 @@ pub const MAX_REQUEST_BYTES: usize = 3 << 19;
 pub const MAX_TXN_OPS: usize = 128;
 
 /// The maximum number of comparisons and operations in a transaction, including all nested ones. etcd enforces only
-/// [`MAX_TXN_OPS`], which allows millions through nesting. That would block the other groups on the same thread.
+/// [`MAX_TXN_OPS`], which allows millions through nesting. Such a transaction would block the other groups on its thread.
 pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 
-/// The replacement for [`MAX_NESTED_TXN_OPS`] on a node that permits more than [`MAX_TXN_OPS`].
+/// The limit that applies instead of [`MAX_NESTED_TXN_OPS`] if a node is configured to permit more than [`MAX_TXN_OPS`].
 pub const MAX_LARGE_TXN_OPS: usize = 8000;
 
-/// The highest request size limit that a node can be configured with. A follower must forward a proposal in one message.
+/// The highest request size limit that a node can be configured with. A forwarded proposal must fit into one message.
 pub const MAX_LARGE_REQUEST_BYTES: usize = 6 << 20;
 
-/// The number of keys that one request may delete, however little memory the node has. All of them are deleted at one revision,
+/// The number of keys that one request may always delete, even on a node with little memory. The keys are deleted at one revision,
 /// which takes up to a kilobyte of memory per key on each member. Tests use a small limit.
 pub const MAX_DELETED_KEYS: u64 = if cfg!(test) { 8 } else { 250_000 };
 
 /// The maximum total size of the keys that one request deletes, in bytes. Each deletion is stored with its whole key.
 pub const MAX_DELETED_BYTES: u64 = 512 * MAX_DELETED_KEYS;
 
-/// The maximum bytes of existing values that the puts of one request may keep with `ignore_value`. Each member rewrites them.
+/// The maximum total size of the existing values that one request keeps with `ignore_value`. Each member must copy those values.
 pub const MAX_COPIED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 
 /// The maximum memory for the permissions of all users of a group, in bytes. A role counts once for each user who has it.
@@ -84,12 +84,14 @@ pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refu
         MAX_NESTED_TXN_OPS
     };
     check_ops(request, max_ops, &mut total_ops_left)?;
+    // Collecting the changed keys fails if a branch changes a key twice.
     ChangedKeys::of(&request.success)?;
     ChangedKeys::of(&request.failure)?;
     Ok(())
 }
 
-/// Whether a transaction needs [command format](crate::command::FORMAT) 2.
+/// Whether a transaction exceeds the default limits. Such a transaction needs [command format](crate::command::FORMAT) 2, which
+/// older members cannot apply.
 pub fn is_large_txn(request: &TxnRequest) -> bool {
     check_ops(request, MAX_TXN_OPS, &mut { MAX_NESTED_TXN_OPS }) == Err(Refusal::TooManyOps)
 }
@@ -229,7 +231,7 @@ mod tests {
         }
     }
 
-    fn inner(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
+    fn nested_txn(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
         op(Request::RequestTxn(txn(success, failure)))
     }
 
@@ -242,14 +244,14 @@ mod tests {
             (vec![put("b"), delete("a", "c")], duplicate),
             (vec![put("c"), delete("a", "c")], Ok(())),
             (vec![delete("a", "c"), delete("b", "")], Ok(())),
-            (vec![inner(vec![put("a")], vec![put("a")])], Ok(())),
-            (vec![inner(vec![put("a")], vec![]), put("a")], duplicate),
+            (vec![nested_txn(vec![put("a")], vec![put("a")])], Ok(())),
+            (vec![nested_txn(vec![put("a")], vec![]), put("a")], duplicate),
             (
-                vec![inner(vec![], vec![delete("a", "")]), put("a")],
+                vec![nested_txn(vec![], vec![delete("a", "")]), put("a")],
                 duplicate,
             ),
             (
-                vec![inner(vec![put("a")], vec![]), inner(vec![put("a")], vec![])],
+                vec![nested_txn(vec![put("a")], vec![]), nested_txn(vec![put("a")], vec![])],
                 duplicate,
             ),
         ] {
@@ -259,25 +261,25 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_counted_to_the_deepest() {
-        let puts = |count: usize| {
+    fn nested_operations_count_towards_the_limit() {
+        let deletions = |count: usize| {
             let delete = delete("a", "");
             vec![delete; count]
         };
-        let mut request = txn(puts(MAX_TXN_OPS), puts(MAX_TXN_OPS));
+        let mut request = txn(deletions(MAX_TXN_OPS), deletions(MAX_TXN_OPS));
         assert_eq!(check_txn(&request), Ok(()));
         request.failure.push(delete("a", ""));
         assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
-        let request = txn(vec![inner(puts(MAX_TXN_OPS - 1), vec![])], vec![]);
+        let request = txn(vec![nested_txn(deletions(MAX_TXN_OPS - 1), vec![])], vec![]);
         assert_eq!(check_txn(&request), Ok(()));
-        let request = txn(vec![inner(puts(MAX_TXN_OPS), vec![])], vec![]);
+        let request = txn(vec![nested_txn(deletions(MAX_TXN_OPS), vec![])], vec![]);
         assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
     }
 
     #[test]
     fn nesting_does_not_multiply_the_limit() {
         let deletions = |count| vec![delete("a", ""); count];
-        let nested = |count| inner(deletions(count), vec![]);
+        let nested = |count| nested_txn(deletions(count), vec![]);
         let mut request = txn(vec![nested(63); 64], vec![]); // 4,096 including the nested transactions
         assert_eq!(check_txn(&request), Ok(()));
         request.compare.push(Compare {
@@ -285,18 +287,18 @@ mod tests {
             ..Compare::default()
         });
         assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
-        let wide = inner(vec![nested(40); 60], vec![]);
+        let wide = nested_txn(vec![nested(40); 60], vec![]);
         let request = txn(vec![wide; 8], vec![]);
         assert_eq!(check_txn(&request), Err(Refusal::TooManyOps));
     }
 
     #[test]
-    fn each_request_in_it_is_checked() {
+    fn each_operation_of_a_transaction_is_validated() {
         let request = |op| txn(vec![], vec![op]);
         let nothing = RequestOp { request: None };
         assert_eq!(check_txn(&request(nothing)), Err(Refusal::KeyNotFound));
         assert_eq!(check_txn(&request(put(""))), Err(Refusal::EmptyKey));
-        let within = inner(vec![delete("", "")], vec![]);
+        let within = nested_txn(vec![delete("", "")], vec![]);
         assert_eq!(check_txn(&request(within)), Err(Refusal::EmptyKey));
         let mut request = request(put("a"));
         request.compare.push(Compare::default());

@@ -29,16 +29,14 @@
 //! | [`backup`], `bolt` | A group as an etcd database, and that database's file format |
 //!
 //! Invariants:
-//! - Equal logs give equal states on all replicas, regardless of batching and crashes. The responses are equal too, except those
-//!   that are omitted because a batch has read too much.
+//! - Equal logs give equal states on all replicas, regardless of batching and crashes. The responses are equal too, except that a
+//!   replica omits a response if its batch of entries has read too much data.
 //! - A group's rows and its applied index change in one atomic batch, so replaying the log from `applied + 1` is correct after
 //!   any crash.
 //! - An error affects only its group. A damaged row, a failed assertion or a command of a newer version halts that replica, and
 //!   the other groups continue. Only a failure of the whole store stops the node's service.
-//! - A group is served only if its rows match its digest.
+//! - A group is served only if its rows match its *digest*, a checksum that is the sum of the hashes of all rows.
 //! - A read sees a group between two entries, never a partly applied entry or a partly installed snapshot.
-//!
-//! The *digest* is a checksum of a group's state: a sum of the hashes of its rows.
 
 #![forbid(unsafe_code)]
 

@@ -165,7 +165,7 @@ struct Inner {
     scrubber: Scrubber,
     /// The queue of groups whose entries wait for their index to be loaded.
     loads: Jobs,
-    /// The shares of the memory limit.
+    /// The division of the memory limit among indexes, caches and unstored changes.
     budget: Budget,
     /// The memory of the stored history that is cached for watchers.
     scan_budget: ScanBudget,
@@ -213,7 +213,7 @@ impl KvMachine {
         Self::open_sharing(dir, member, memory_bytes, None)
     }
 
-    /// Works like [`Self::open_within`], and shares the free space bookkeeping (`account`) of a Raft log on the same volume.
+    /// Works like [`Self::open_within`]. `account` tracks the free disk space, and is shared with a Raft log on the same volume.
     #[doc(hidden)]
     pub fn open_sharing(
         dir: &Path,
@@ -260,8 +260,8 @@ impl KvMachine {
             inner,
             threads: Vec::new(),
         };
-        // The thread names stand for: `keeper` the scheduler, `flusher` checkpoints, `tidier` garbage collection. The size of each
-        // pool follows the number of cores, within fixed bounds.
+        // `kv-keeper` runs the scheduler, `kv-flusher` writes checkpoints, and `kv-tidier` collects garbage. The size of each pool
+        // follows the number of cores, within fixed bounds.
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
@@ -328,6 +328,7 @@ impl Drop for KvMachine {
     fn drop(&mut self) {
         self.inner.scheduler.close();
         self.inner.loads.close();
+        // A thread that waits for free disk space must give up, or it could not be joined.
         self.stop_waiting();
         self.inner.scrubber.close();
         for thread in self.threads.drain(..) {
@@ -382,6 +383,7 @@ impl Inner {
             return None;
         };
         let result = work(group);
+        // Update the copies of the group's state that are read without the lock.
         slot.publish(&memory);
         Some(result)
     }

@@ -7,7 +7,7 @@ const MAX_NAME_BYTES: usize = 63;
 
 /// Checks that a group can have this name.
 ///
-/// A name of digits would be mistaken for a group id, and so would `g7`, the host name of group 7.
+/// A name must not look like a group id, such as `7`, or like the host name of an id, such as `g7`.
 pub fn check_name(name: &str) -> Result<(), Refusal> {
     let is_label = name
         .bytes()
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_a_label_and_no_id() {
+    fn a_name_must_be_a_dns_label_that_does_not_look_like_an_id() {
         let longest = "a".repeat(MAX_NAME_BYTES);
         for name in ["orders", "a", "g", "g7a", "gateway", "eu-1", &longest] {
             assert_eq!(check_name(name), Ok(()), "{name}");

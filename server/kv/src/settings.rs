@@ -1,7 +1,7 @@
-//! The in-memory copy of a group's `settings` rows, in their stored form: leases, users, roles, the name, alarms and options.
+//! The in-memory copy of a group's settings: its leases, users, roles, name, alarms and options, encoded as rows of the store.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *digest* is a
-//! checksum of a group's state: a sum of the hashes of its rows.
+//! A changed row is *unstored* until the next checkpoint writes it to the on-disk store. Each change also updates the sum of the
+//! rows' hashes. That sum is a part of the group's *digest*, the checksum of its whole state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ impl Settings {
         self.rows.insert(key.to_vec(), value.to_vec());
     }
 
-    /// Writes a row, or deletes it. The value must be the same on all members.
+    /// Writes a row, or deletes it if `value` is `None`. All members must write the same value, because the digest covers it.
     pub fn put(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
         let old = match value {
             Some(value) => {

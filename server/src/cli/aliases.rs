@@ -355,6 +355,7 @@ fn print_old_import_result(
         ..Backup::default()
     };
     let hash = json_line("import", &hash)?;
+    // The first release printed `index` as the first field of the object.
     print_line(&hash.replacen('{', &format!(r#"{{"index":"{}","#, response.index), 1))
 }
 

@@ -8,9 +8,9 @@ use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::parsers::{parse_file_name, parse_host_name};
 
-/// Upper bound for the seats in one certificate. More names would approach the size limit of a TLS handshake.
+/// Upper bound for the seats in one certificate. A larger certificate would approach the size limit of a TLS handshake.
 ///
-/// A seat is a machine's fixed number, under which each new disk gets a new node id.
+/// A *seat* is a number that identifies a machine permanently. The machine's node id changes whenever it gets a new disk.
 const MAX_SEATS: u32 = 1000;
 
 /// The subcommands of `multiraft certs`.

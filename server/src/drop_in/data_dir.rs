@@ -4,7 +4,7 @@
 //! fixtures/                        self-signed certificates
 //! member/log, kv, snapshots, …     the node's own data directory
 //!        restored/snap, wal        the output of `etcdutl snapshot restore`
-//!        snap/db, wal/             placeholders: scripts see that the directory is in use, and etcd fails to open it
+//!        snap/db, wal/             placeholders, which show scripts that the directory is in use, and which etcd cannot open
 //!        removed-*/                the old files of a member that was removed and added again
 //! ```
 //! Each change of the layout is a series of durable renames. If the process is killed, the next start completes the series.
@@ -22,8 +22,8 @@ use super::wal::{self, Members};
 pub(super) const PLACEHOLDER: &str = "multiraft.wal";
 /// The content of that placeholder file.
 const NOTICE: &str = "This directory has the data of multiraft, which etcd cannot read.\n";
-/// The node's files, which release 0.1.2 kept beside `member`. The log is moved into `member` last, so a log that is still outside
-/// shows that the move is unfinished.
+/// The node's files. Release 0.1.2 kept them in the root, and they are now moved into `member` in this order. The log is last, so a
+/// log in the root shows that the move is unfinished.
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 /// The folder in `member` to which the output of a restore is moved.
 const RESTORED: &str = "restored";
@@ -48,6 +48,7 @@ pub(super) struct Restored {
     pub members: Option<Members>,
 }
 
+/// Whether `dir` contains a node's Raft log.
 fn has_log(dir: &Path) -> io::Result<bool> {
     match dir.join("log/IDENTITY").try_exists() {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
@@ -132,7 +133,7 @@ impl DataDir {
                 snapshot restore` with an empty directory",
             ));
         }
-        // A script has saved the placeholder as a backup, and then restored it. The member would serve an empty store.
+        // In this case a script has saved the placeholder as a backup, and then restored it. The member would serve an empty store.
         if !(has_old_layout || has_new_layout) && is_placeholder(&member.join(DATABASE)) {
             return Err(io::Error::other(format!(
                 "member/snap/db: {}; delete the file to start without data",
@@ -247,6 +248,7 @@ impl DataDir {
         }
         create(&snap)?;
         let mut file = File::create(member.join("db"))?;
+        // The placeholder text is padded with newlines to `PLACEHOLDER_BYTES`.
         file.write_all(format!("{:\n<PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes())?;
         file.sync_all()?;
         if database.is_dir() {
@@ -282,7 +284,7 @@ impl DataDir {
 mod tests {
     use super::*;
 
-    const OLD: [&str; 4] = [
+    const OLD_LAYOUT: [&str; 4] = [
         "client-addresses",
         "snapshots/OWNER",
         "kv/version",
@@ -303,7 +305,9 @@ mod tests {
     #[test]
     fn a_move_is_completed_after_a_kill_at_any_step() -> io::Result<()> {
         for steps in 0..=2 + NODE_FILES.len() {
-            let (_root, dir) = with_files(&OLD)?;
+            let (_root, dir) = with_files(&OLD_LAYOUT)?;
+            // Step 0 is the layout of release 0.1.2. Step 1 removes its placeholder, step 2 creates `member`, and each later step
+            // moves one entry.
             match steps {
                 0 => fs::write(dir.member(), NOTICE)?,
                 1 => {}
@@ -313,7 +317,7 @@ mod tests {
                 move_entry(name, &dir.root, &dir.member())?;
             }
             assert_eq!(dir.prepare()?, dir.member());
-            for file in OLD {
+            for file in OLD_LAYOUT {
                 assert_eq!(fs::read_to_string(dir.member().join(file))?, file);
             }
             assert_eq!(fs::read_dir(&dir.root)?.count(), 1);
@@ -322,20 +326,20 @@ mod tests {
     }
 
     #[test]
-    fn data_that_is_in_use_linked_or_ambiguous_stays() -> io::Result<()> {
+    fn locked_symlinked_or_ambiguous_data_is_not_moved() -> io::Result<()> {
         for other in [
             "member/log/IDENTITY",
             "member/snap/db",
             "member/snap/db/backup.db",
             "member/wal/0-0.wal",
         ] {
-            let (_root, dir) = with_files(&[&OLD[..], &[other]].concat())?;
+            let (_root, dir) = with_files(&[&OLD_LAYOUT[..], &[other]].concat())?;
             assert!(
                 dir.prepare().is_err() && dir.root.join("kv").exists(),
                 "{other}"
             );
         }
-        let (_root, dir) = with_files(&OLD)?;
+        let (_root, dir) = with_files(&OLD_LAYOUT)?;
         let lock = dir.lock_old_log()?;
         assert!(dir.prepare().is_err() && !dir.member().exists());
         drop(lock);

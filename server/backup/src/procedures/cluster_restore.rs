@@ -1,7 +1,10 @@
 //! `cluster restore`: restores all tenants of a backup into a new cluster.
 //!
-//! The *directory* is a cluster's metadata group, and its id identifies the cluster. A tenant's *lineage* is the list of groups
-//! that it has had. A `Takeover` creates a group, fills it with data, and then assigns it to the tenant.
+//! A *tenant* is one key-value store as its clients see it. A restore or an import moves a tenant to a new Raft group, and its
+//! *lineage* is the list of groups that it has had. The *source* is the cluster that wrote the backup.
+//!
+//! For each tenant, the restore fetches a snapshot from the backup. A `Takeover` then creates a group, fills it with the snapshot,
+//! and assigns it to the tenant. Clusters are identified by the id of their *directory*, which is their metadata group.
 
 use std::sync::Arc;
 
@@ -32,7 +35,7 @@ const ATTEMPTS: usize = 3;
 
 /// The command's arguments.
 pub struct Request {
-    /// Without a time, each tenant gets its newest point.
+    /// The time to restore to. `None` restores the newest backed-up state of each tenant.
     pub at: Option<Time>,
     pub dry_run: bool,
     pub options: Options,
@@ -42,9 +45,9 @@ pub struct Request {
 pub enum Outcome {
     /// The target cluster already has the tenant.
     Exists,
-    /// This cluster has purged the tenant, or the tenant's backups are erased.
+    /// The tenant's data was permanently deleted (purged) in this cluster, or its backups are erased.
     Erased,
-    /// The point that a dry run would restore.
+    /// A dry run has chosen this restore point.
     Planned(Choice),
     /// The restored point, and the new group.
     Restored(Choice, Box<GroupRecord>),
@@ -60,9 +63,10 @@ pub struct Restore {
     target_directory_id: u64,
     /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
-    /// The backups of the source cluster, and of the clusters that kept running after it had stopped.
+    /// The tenants of the source cluster, and of the clusters that kept running after it had stopped. Any of them may have
+    /// purged a tenant.
     later_clusters: Vec<Arc<Tenants>>,
-    /// Limits the groups that have a scratch file at the same time.
+    /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
 }
 
@@ -81,6 +85,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
             ))
         })?;
     let stored = source.work(|tenants| tenants.archive.groups()).await?;
+    // Both warnings are about groups that have data in the backup, but that will not be restored.
     source.warn_of_unrecorded(&stored);
     source.warn_of_dropped(&stored, &wanted);
     if let Some(clock_warning) =
@@ -154,6 +159,7 @@ impl Restore {
             // The target cluster does not know the tenant.
             None => {}
         }
+        // A tenant that another cluster has purged is skipped if its backups there are gone too.
         for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
             let other = Arc::clone(other);
             if !source.work(move |_| other.has_objects(tenant)).await? {
@@ -175,7 +181,8 @@ impl Restore {
             .await?
     }
 
-    /// Returns the record for a restored tenant: its newest settings and revocations, with its name and port at the chosen time.
+    /// Returns the record for a restored tenant. It has the newest settings and revoked certificates, but the name and port
+    /// that the tenant had at the chosen time.
     ///
     /// A name or port that another tenant has taken since then is not restored, because it would lead that tenant's clients to
     /// this data.
@@ -214,6 +221,7 @@ impl Restore {
         node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
+        // `None` requests no particular timeline, and `true` lets `fetch` fall back to an older point.
         let point = (self.request.at.map_or(Point::Newest, Point::At), None);
         let lineage = source.tenants.lineage(group);
         let (choice, snapshot) = source.fetch(lineage, point, true).await?;
@@ -222,6 +230,7 @@ impl Restore {
         if self.request.dry_run {
             return Ok(Ok(Outcome::Planned(choice)));
         }
+        // The new group's revision is raised by `gap`, so that clients do not see the same revision twice.
         let gap = revision_gap(source, &directory, &choice);
         let options = takeover.options(&directory, gap, choice.highest).await?;
         let nodes = usable_nodes(&directory);

@@ -1,8 +1,8 @@
-//! Keeps a cluster that restores from another cluster's backup from reusing that source's group ids.
+//! Keeps a cluster from reusing the group ids of the *source*, the other cluster whose backup it restores.
 //!
-//! Otherwise: 1. both clusters' directories (their metadata groups) count from the same id; 2. a restored or later group gets the
-//! former id of another tenant;
-//! 3. that tenant's certificate for `gID` grants access to the group.
+//! A client certificate names its group by id, as in `g7`. Each cluster's directory (its metadata group) allocates ids from the
+//! same first value. Without this module: 1. a new group gets an id that another tenant had in the source; 2. that tenant's old
+//! certificate grants access to the new group.
 
 use std::collections::BTreeSet;
 
@@ -17,13 +17,14 @@ use crate::tenants::is_live;
 
 /// An upper bound for the number of ids that the source may have allocated after its last upload.
 const UNRECORDED_IDS: u32 = 1_000_000;
-/// The range of a further offset, which is derived from the random directory id. It separates the ids of several clusters that
-/// restore from one source.
+/// The range of an additional offset, which is derived from the directory's random id. The offset keeps the group ids of several
+/// clusters apart if they restore from the same source.
 const SPREAD_IDS: u64 = 10_000_000;
 
 /// Raises the cluster's next group id above all ids of the source. The call is idempotent.
 pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> Result<(), Error> {
     let target_directory_id = directory_id(directory);
+    // The directory id identifies a cluster. A cluster that restores its own backup has no ids to skip.
     if target_directory_id == source.directory() {
         return Ok(());
     }
@@ -54,6 +55,7 @@ pub(super) fn warn_of_reused_ids(
     let former: BTreeSet<u32> = source
         .tenants
         .groups()
+        // `tenant_id` is the id in the tenant's certificates, which is the id of its first group.
         .flat_map(|group| [group.group_id, group.tenant_id])
         .collect();
     let live = existing_groups.iter().filter(|group| is_live(group));

@@ -1,7 +1,7 @@
-//! Detects CPU and disk load from other processes, which would distort the comparison.
+//! Detects CPU and disk load from other processes, which would distort the fsync benchmark.
 //!
-//! The disk is sampled before the run. During the run, the file system's journal writes for this process would look like other
-//! load.
+//! The disk is sampled before the run. During the run, the benchmark causes writes to the file system's journal, and those would
+//! look like load from another process.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -30,6 +30,7 @@ impl CpuTimes {
         Self::parse(&stat, cpu_s())
     }
 
+    /// Parses the first line of `/proc/stat`. `own_s` is the CPU time of this process, in seconds.
     fn parse(stat: &str, own_s: f64) -> Self {
         let mut fields = stat.split_whitespace().skip(1);
         let [user, nice, system, idle, iowait, irq, softirq, steal] = std::array::from_fn(|_| {
@@ -61,9 +62,9 @@ pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchEr
     ))
 }
 
-fn disk_load(spent: &Counters, time: Duration) -> Option<String> {
+fn disk_load(counters: &Counters, time: Duration) -> Option<String> {
     let rate = |count| count_f64(count) / time.as_secs_f64();
-    let (mib, flushes) = (rate(spent.device_bytes) / MIB, rate(spent.device_flushes));
+    let (mib, flushes) = (rate(counters.device_bytes) / MIB, rate(counters.device_flushes));
     (mib > IDLE_MIB_PER_S || flushes > IDLE_FLUSHES_PER_S)
         .then(|| format!("wrote {mib:.1} MiB/s to the disk, with {flushes:.0} flushes/s"))
 }
@@ -84,16 +85,16 @@ mod tests {
     }
 
     #[test]
-    fn many_bytes_or_flushes_are_load() {
+    fn high_write_or_flush_rates_count_as_disk_load() {
         for (device_bytes, device_flushes, want) in
             [(1 << 20, 2, false), (9 << 20, 0, true), (4096, 99, true)]
         {
-            let spent = Counters {
+            let counters = Counters {
                 device_bytes,
                 device_flushes,
                 ..Counters::default()
             };
-            assert_eq!(disk_load(&spent, Duration::from_secs(1)).is_some(), want);
+            assert_eq!(disk_load(&counters, Duration::from_secs(1)).is_some(), want);
         }
     }
 }

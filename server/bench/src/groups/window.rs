@@ -1,4 +1,4 @@
-//! Measures the resources that this process uses between two samples. They include all three nodes and the clients.
+//! Measures the resources that this process uses between two samples. The process runs all three nodes and the clients.
 
 use std::path::Path;
 use std::time::Instant;
@@ -34,6 +34,7 @@ pub(super) struct Window {
     pub cpu_percent: f64,
     /// The CPU time for each operation, in microseconds.
     pub cpu_us_each: f64,
+    /// The bytes per second that the loopback interface has received.
     pub loopback_per_s: f64,
     switches: f64,
     packets: f64,
@@ -42,6 +43,7 @@ pub(super) struct Window {
 }
 
 impl Sample {
+    /// Reads all counters. `dir` selects the disk to observe, and `syncs` is the number of fsyncs that the logs have counted.
     pub fn take(dir: &Path, syncs: u64) -> Self {
         Self {
             at: Instant::now(),

@@ -10,12 +10,14 @@ use super::Directory;
 use crate::groups::Invitation;
 use crate::{Client, Error, Options, Warning};
 
-/// Returns the status of each node, and the ids of the nodes that have not responded. Without a directory, the nodes are the
-/// endpoints and their peers.
+/// Returns the status of each node, and the ids of the nodes that have not responded. `what` names the command in errors.
+///
+/// Without a directory, the function queries the endpoints in `options`, and then the peers that they report.
 pub async fn all_statuses(
     what: &'static str,
     options: &Options,
 ) -> Result<(BTreeMap<u32, StatusResponse>, BTreeSet<u32>), Error> {
+    // `silent` first collects all known node ids. The ids of the nodes that have responded are removed at the end.
     let (mut nodes, mut silent, mut unqueried) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
     if let Some(directory) = Directory::if_any(what, options).await {
         silent.extend(directory.peers().iter().map(|peer| peer.node_id));
@@ -50,7 +52,8 @@ pub async fn all_statuses(
             Err(failure) => options.warn(Warning::Failed(failure)),
         }
     }
-    // An invitation is a placeholder member whose node may not run yet. Without an API address, it does not count as silent.
+    // An invitation is a placeholder member for a node that may not have started yet. It counts as silent only if it has an API
+    // address.
     let is_unstarted_invitation = |id| {
         let mut peers = nodes.values().flat_map(|node| &node.peers);
         Invitation::of(id).is_some()

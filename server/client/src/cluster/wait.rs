@@ -1,8 +1,9 @@
-//! Polls the cluster's directory until its planner has finished moving replicas. The planner continues if the client stops
-//! waiting.
+//! Waits for the cluster to finish moving replicas, by polling its directory. The moves continue if the client stops waiting.
 //!
-//! The directory is the Raft group that stores the records of a cluster's nodes and groups. A survey is its report of the
-//! cluster's state, in which a leader of 0 means none. A node's `Wish` is its desired state.
+//! The *directory* is the Raft group that stores the records of a cluster's nodes and groups. Its *planner* decides which replicas
+//! move. Each poll fetches a *survey*, the directory's report of the cluster's state. `survey.leader` is 0 if no leader is known.
+//!
+//! An *import* uploads data into a new group on one node, and then waits until the planner has added the other voters.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -29,12 +30,12 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the directory may be unreachable, or the planner idle without a reported obstacle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the directory may take to learn of a group that was started by hand.
+/// How long the directory may take to learn of a group that was bootstrapped manually.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of blocked groups that an error names for each obstacle.
 const MAX_NAMED_GROUPS: usize = 20;
 
-/// Whether the operator's request is kept or undone if the wait fails.
+/// Whether the operator's request is kept or undone if the wait fails. Only an import is undone.
 #[derive(Clone, Copy)]
 enum OnFailure {
     KeepRequest,
@@ -88,6 +89,7 @@ impl Directory {
             let record = state.record.unwrap_or_default();
             let moves_from_node =
                 |_, step: Option<Move>| step.is_some_and(|step| step.from == node);
+            // A node's "wish" is the state that the operator has requested for it.
             match record.wish() {
                 Wish::Retired if state.replicas == 0 => Ok(Break(record)),
                 // Only a leader's response counts, because a node's own copy of the records may be stale.
@@ -117,6 +119,7 @@ impl Directory {
                 .difference(&voters)
                 .count()
                 .max(voters.difference(destination).count());
+            // The first element is whether the record still has the requested destination.
             match (record.destination.iter().eq(destination), left) {
                 (_, 0) if record.r#move.is_none() => Ok(Break(record)),
                 (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
@@ -189,7 +192,7 @@ impl Directory {
         }
     }
 
-    /// Waits until a group that was started by hand has a record. Returns whether it has one.
+    /// Waits until the directory has a record of a manually bootstrapped group. Returns false after a timeout or an error.
     pub async fn wait_until_listed(&self, group: &GroupRef) -> bool {
         let started_at = Instant::now();
         loop {
@@ -232,7 +235,7 @@ impl Directory {
                 Ok(Break(outcome)) => return Ok(outcome),
                 Ok(Continue(progress)) => {
                     on_progress(&progress);
-                    // These moves may be waiting for other moves, because the number of concurrent moves is limited.
+                    // The number of concurrent moves is limited, so the remaining replicas may be queued behind other moves.
                     let is_queued =
                         self.survey.move_count > 0 && progress.blocked.len() < progress.left;
                     if left.replace(progress.left) != Some(progress.left)
@@ -300,6 +303,7 @@ impl Directory {
         )))
     }
 
+    /// Returns the error for an operation that has partly taken effect. `left` describes the state that remains.
     fn incomplete(&self, left: String) -> Error {
         Error::Incomplete {
             what: self.what,

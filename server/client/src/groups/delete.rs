@@ -3,8 +3,8 @@
 //! ```text
 //! remove the name ─▶ remove the other members one by one ─▶ the last voter with data leaves ─▶ the group is gone
 //! ```
-//! The last voter with data cannot be removed by another member, and must leave by itself. All calls therefore go to one such
-//! voter from the start. Through any other member, the deletion would end with one replica still running.
+//! The last voter with data cannot be removed by another member, and must leave by itself. The procedure therefore first chooses a
+//! voter with data to be the last, and sends all calls to it. Calls through any other member would leave one replica running.
 //!
 //! The API calls a voter `Member`, and a learner `Observer`. A `Target` is a connection to a node, with that node's status.
 
@@ -29,16 +29,18 @@ pub async fn delete(
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
     let last = find_last_member(client, group_id, options).await?;
     let name = replica(&last.status, group_id).map_or("", |group| &group.name);
-    // Remove the name first, which ends the clients' streams. A removed member cannot tell a deletion from a move, so the streams
-    // would otherwise resume in the next group with that name. A failure is ignored: a full disk refuses this step, and must not
-    // prevent the deletion.
+    // The name is removed first, which ends the clients' streams. Otherwise they would resume in the next group with that name,
+    // because a removed member cannot tell a deletion from a move. A failure is ignored: a full disk refuses this step, and must
+    // not prevent the deletion.
     if !name.is_empty() {
+        // `name_group` takes the old name and then the new one.
         name_group(&last.client, group_id, name, "").await.ok();
     }
     let others = removal_order(&last.status, group_id);
     if let Err(failure) =
         remove_all_members("delete", &last.client, group_id, others, on_removed).await
     {
+        // The group still exists, so its name is restored.
         if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
             return Err(failure);
         }
@@ -175,6 +177,7 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
     let voters = voters.filter(|member| member.role() != MemberRole::Observer);
     let (present, missing): (Vec<_>, Vec<_>) =
         voters.partition(|member| started.contains(&member.node_id));
+    // The voters that have started are not a quorum, so they could not commit the removal of a member.
     if present.len() <= missing.len() {
         recover_as_only_member(&last.client, group_id).await?;
     }

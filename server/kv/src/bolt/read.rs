@@ -1,7 +1,10 @@
-//! Reads an untrusted bbolt file. Every length, page id and tree depth in it is validated.
+//! Reads an untrusted file of bbolt, the B+tree database that etcd uses. Every length, page id and tree depth is validated.
 //!
 //! An intact file yields each row exactly once. A damaged file yields an error: reading always terminates, and holds only a few
 //! pages in memory.
+//!
+//! A file holds *buckets*, which are named trees of rows. Its first two pages are *meta pages*, and the newer of them points to the
+//! root. A page begins with a header: its id (offset 0), kind (8), number of elements (10) and number of overflow pages (12).
 
 use std::io::{self, Read, Seek, SeekFrom};
 
@@ -102,6 +105,7 @@ impl<F: Read + Seek> Database<F> {
         };
         let root = u64_at(&bucket, 0).ok_or_else(|| damaged("a bucket is too short"))?;
         let mut rows = Rows::new(self);
+        // The root page id 0 marks an inline bucket, whose only page follows the bucket's header.
         if root == 0 {
             let page = bucket.get(BUCKET_BYTES..).unwrap_or_default();
             rows.push(Page::new(page.to_vec())?)?;
@@ -263,6 +267,8 @@ impl Page {
         child.ok_or_else(|| damaged("a page is too short"))
     }
 
+    /// Decodes a leaf element. Its four `u32` fields are the flags, the key's offset from the element, the key's length and the
+    /// value's length.
     fn leaf(&self, at: usize) -> io::Result<Leaf<'_>> {
         let start = HEADER_BYTES + at * ELEMENT_BYTES;
         let read = || {

@@ -1,8 +1,11 @@
-//! Lease checkpoints: lower bounds for the ages of a group's leases, which a leader logs for later leaders.
+//! Lease checkpoints, which keep a change of leader from restarting the TTL of every lease.
 //!
-//! The entry is an expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that does not know
-//! these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state: no snapshot or digest
-//! includes it. A leader without a checkpoint gives leases more time, never less.
+//! A lease's *age* is the time since its last renewal. The leader logs a checkpoint with a lower bound for each age, and a later
+//! leader continues from there. Without a checkpoint, leases get more time, never less.
+//!
+//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that
+//! does not know these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state, and is left
+//! out of snapshots and of the state's checksum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +17,8 @@ use prost::Message;
 
 use crate::command::Request;
 
-/// Leases share an [`AgeBucket`] if their ages differ by at most this time, or by at most the age divided by [`PRECISION`]. Ages
-/// that spread over an hour take fewer than 500 buckets.
+/// Leases share an [`AgeBucket`] if their ages differ by at most this time, or by at most the age divided by [`PRECISION`].
+/// Ages between zero and one hour then need fewer than 500 buckets.
 const RESOLUTION_MILLIS: u64 = 100;
 const PRECISION: u64 = 64;
 
@@ -30,7 +33,7 @@ pub(crate) struct Checkpoint {
     buckets: Vec<AgeBucket>,
 }
 
-/// The age of the leases whose last renewal is the entry at `index`, or lies between that entry and the index of the next bucket.
+/// A lower bound for the age of the leases that were last renewed at or before `index`, and after the next bucket's index.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct AgeBucket {
     #[prost(uint64, tag = "1")]
@@ -93,7 +96,7 @@ impl Checkpoint {
         Self::decode(message).ok().filter(|_| is_valid)
     }
 
-    /// Returns the age of a lease, or `None` if it was renewed after the checkpoint.
+    /// Returns the age of a lease whose last renewal is the entry `renewed_by`, or `None` if that entry is newer than all buckets.
     pub fn age(&self, renewed_by: Index) -> Option<Duration> {
         let covering = self.buckets.partition_point(|m| m.index >= renewed_by.0);
         let bucket = self.buckets[..covering].last()?;

@@ -1,10 +1,10 @@
 //! A cache of scans of a group's stored history, which lagging watchers share.
 //!
-//! A stored row after the compacted revision never changes. One scan of a revision range therefore serves every watcher that
-//! passes that range soon afterwards. A scan skips long values, and each watcher reads only those of its own matches.
+//! A watcher that lags behind must read old changes from the store. A stored change after the compacted revision is immutable, so
+//! one scan of a revision range serves every watcher that passes that range soon afterwards. A scan reads only the *head* of each
+//! change, which is the change without its value if that value is long. Each watcher then reads the long values that it needs.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A *sweep* removes
-//! the changes that a compaction has made obsolete from the index of keys.
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -32,6 +32,7 @@ pub(super) struct StoredHistory {
     id: GroupId,
     /// The [`Group::instance`] that is read, which changes if a snapshot replaces the group.
     instance: u64,
+    /// The revision up to which the history is compacted.
     compacted: i64,
 }
 
@@ -154,7 +155,7 @@ impl Scans {
         budget: &ScanBudget,
     ) -> Result<Arc<Scan>, StoreError> {
         let mut scans = self.0.lock();
-        // A sweep may still drop rows of the compacted revision itself.
+        // A scan is not reused at the compacted revision itself, because the compaction may still be removing its rows.
         let is_reusable = |scan: &&Arc<Scan>| {
             scan.instance == stored.instance
                 && from > stored.compacted
@@ -166,11 +167,12 @@ impl Scans {
         }
         let scan = Arc::new(stored.scan(from, budget)?);
         scans.push_back(Arc::clone(&scan));
+        // Evict this group's oldest scans until the scans of all groups fit the budget.
         while budget.bytes.load(Ordering::Relaxed) > budget.limit && scans.pop_front().is_some() {}
         Ok(scan)
     }
 
-    /// Drops the older half of the scans, unless a scan is in progress.
+    /// Drops the older half of the scans, unless a scan is in progress. The scheduler calls it periodically to free memory.
     pub fn age(&self) {
         if let Some(mut scans) = self.0.try_lock() {
             let kept = scans.len() / 2;

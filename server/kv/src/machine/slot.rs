@@ -18,17 +18,17 @@ use crate::group::Group;
 
 /// How much of a group's state is in memory.
 pub(super) enum Memory {
-    /// Nothing is in memory: the group is new, or its tree has no usable checkpoint.
+    /// Nothing is in memory: the group is new, or the store has no usable checkpoint of it.
     Unknown,
     /// Everything but the index of keys is in memory. Entries that need no keys can be applied.
     Idle(Box<Group>),
-    /// The index is being loaded. Deferred entries may be waiting for it, so the state must not be read.
+    /// The index is being loaded. Committed entries may be deferred until it is ready, so the state must not be read.
     Loading(Box<Group>),
     /// The whole state is in memory, including the index.
     Loaded(Box<Group>),
     /// The state is being replaced or removed, or an entry was only partly applied.
     Discarded,
-    /// A checkpoint or a merge has found damage. The engine replaces the group's state.
+    /// A checkpoint or a merge of the store's files has found damage. The engine replaces the group's state.
     Damaged,
 }
 
@@ -65,10 +65,10 @@ impl Memory {
     }
 }
 
-/// One group's state and locks. Most atomic fields are copies from `memory`, for callers that must not wait for the apply stage.
+/// One group's state and locks. Most atomic fields are copies from `memory`, for callers that must not wait for its lock.
 pub(super) struct Slot {
     pub memory: RwLock<Memory>,
-    /// The entries that wait for the index. Lock this after `memory`, or without it.
+    /// The entries that wait for the index to be loaded. A thread that needs both locks must lock `memory` first.
     pub deferred: Mutex<Deferred>,
     /// Held during a checkpoint, and while the memory is discarded. Lock this before `memory`.
     pub checkpoint_lock: Mutex<()>,
@@ -78,7 +78,7 @@ pub(super) struct Slot {
     pub scans: Scans,
     /// Whether the index is in memory.
     pub is_loaded: AtomicBool,
-    /// Whether the index was needed since the scheduler's last round.
+    /// Whether the index was needed since the last round of the background scheduler, which unloads unused indexes.
     pub is_used: AtomicBool,
     /// The time of the last scheduler round that found the index used.
     pub last_used: Mutex<Instant>,
@@ -86,7 +86,7 @@ pub(super) struct Slot {
     pub pins: AtomicUsize,
     /// When the index was unloaded. The next load clears this.
     pub unloaded_at: Mutex<Option<Instant>>,
-    /// Whether the index was needed again just after its last unloading.
+    /// Whether the index was needed again just after it was last unloaded. It is then not evicted to make room for another.
     pub is_busy: AtomicBool,
     /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
@@ -112,13 +112,13 @@ pub(super) struct Slot {
     pub token_key: Mutex<Option<TokenKey>>,
     /// Whether this member has the CORRUPT alarm.
     pub is_corrupt: AtomicBool,
-    /// Whether the group has changed since it was last compared with the other members.
+    /// Whether the state has changed since the last consistency check, which compares it with the other members' states.
     pub is_uncompared: AtomicBool,
-    /// Whether the group was not compared since it was read from the store.
+    /// Whether the state has had no consistency check since it was read from the store or a snapshot.
     pub is_unverified: AtomicBool,
     /// Whether any member has the CORRUPT alarm.
     pub has_alarm: AtomicBool,
-    /// Whether a client's alarm blocks the group's puts.
+    /// Whether a client has raised an alarm that blocks the group's puts.
     pub has_client_alarm: AtomicBool,
     /// This node's member id.
     member: u64,
@@ -204,6 +204,7 @@ impl Slot {
         *self.token_key.lock() = group.and_then(|group| group.auth.token_key());
         self.is_loaded.store(loaded.is_some(), Ordering::Release);
         (self.bytes).store(group.map_or(0, Group::bytes), Ordering::Relaxed);
+        // Without the index, the number of retained changes serves as the upper bound for the number of keys.
         let changes = group.map_or(0, |group| group.keys.changes());
         let keys = loaded.map_or(changes, |group| group.keys.count());
         self.keys.store(keys, Ordering::Relaxed);
@@ -214,6 +215,7 @@ impl Slot {
         self.publish_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let old_unstored = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
+        // If the amount has fallen, the wrapping difference makes this addition a subtraction.
         (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
     }
 

@@ -1,6 +1,6 @@
-//! Moves a damaged store of an earlier release aside. Its files are kept for the operator, as they may be a group's last copy.
+//! Renames a damaged store that an earlier release wrote. Its files are kept, because they may hold the last copy of a group.
 //!
-//! At startup the engine finds that state is missing, and rebuilds it from snapshots, the log or peers.
+//! The engine then finds at startup that the groups' state is missing, and rebuilds it from snapshots, the log or peers.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

@@ -1,12 +1,10 @@
-//! A group's LSM tree: its directory, its open files, and the versions that views have pinned. Each restore from a snapshot creates
-//! a new tree, with a higher *generation* number. Each write or merge creates a new *version* of a tree, whose *manifest* lists its
-//! files.
+//! The on-disk LSM tree of one group, built on the `lsm_tree` crate ("the library").
 //!
-//! The library removes unreferenced files when it opens a tree, so a tree is closed only while no view exists.
+//! A tree is a directory with sorted *tables*, and with *value files* for long values. Each write or merge (an LSM compaction)
+//! creates a new *version* of the tree, whose *manifest* lists its files.
 //!
-//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values. A *view* is a point-in-time reader that keeps
-//! its files from being deleted. A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are
-//! *unstored*. The *watermark* is the sequence number of the oldest version that a view still reads.
+//! A reader takes a [`View`], which pins the current version so that its files are not deleted. The library removes unreferenced
+//! files when it opens a tree, so a tree is closed only while no view exists.
 
 use std::fs::{self, File};
 use std::io;
@@ -46,9 +44,9 @@ const TRASH: &str = "trash";
 pub(super) const TABLE_BYTES: u64 = 2 << 20;
 /// The size of value files. Each is synced when it is full, so no sync holds up the log for long.
 pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
-/// The number of checkpoint tables at which a merge is due.
+/// The number of unmerged tables at which a merge is due. Each write of a batch adds such tables.
 const MERGE_THRESHOLD: u8 = 12;
-/// The number of unmerged checkpoint tables at which a write must merge first. A manifest holds at most 255.
+/// The number of unmerged tables at which a write must merge first. A manifest holds at most 255.
 const MAX_UNMERGED: usize = 100;
 
 /// The caches and counters that all trees share.
@@ -115,12 +113,12 @@ pub(super) struct Tree {
     /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
     has_failed_change: AtomicBool,
     disk_bytes: AtomicU64,
-    /// Held for merges and for all of [`Self::collect_garbage`]. Locked first.
+    /// Held for merges and for all of [`Self::collect_garbage`]. Locked before `writing` and `state`.
     pub(super) merging: Mutex<()>,
     /// Held while rows are written, which may overlap with a merge. Locked before `state`.
     writing: Mutex<()>,
     state: Mutex<State>,
-    /// The damage that a scrub has found.
+    /// The damage that the background verification of the files (the scrub) has found.
     pub(super) damage_report: Mutex<Option<String>>,
 }
 
@@ -163,7 +161,7 @@ impl OpenTree {
     }
 }
 
-/// Returns the name of a tree's directory.
+/// Returns the name of a tree's directory. Each restore from a snapshot creates a new tree, with a higher `generation`.
 pub(super) fn name(group: GroupId, generation: u64) -> String {
     format!("{group}.{generation}")
 }
@@ -199,7 +197,7 @@ impl Tree {
 
     /// Writes the first manifest.
     pub fn create(&self) -> Result<(), StoreError> {
-        // The library would create this directory after its last sync of the parent.
+        // The library would create this directory too, but only after its last sync of the parent, so a crash could lose it.
         fs::create_dir_all(self.dir.join(VALUES))
             .map_err(|error| self.classify_error(storage_error(error)))?;
         self.ensure_open(&mut self.state.lock())?;
@@ -254,6 +252,7 @@ impl Tree {
             if self.is_created() {
                 self.read(|| {
                     let files = manifest::files(&self.dir)?;
+                    // `check_tail` verifies a file's table of contents. A damaged one could make the library abort the process.
                     files.iter().try_for_each(ListedFile::check_tail)
                 })?;
             }
@@ -289,7 +288,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds this tree's path to an error, and lets the device decide whether the error is damage.
+    /// Adds this tree's path to an error. A persistent I/O error is converted into a report of damage to the group.
     pub fn classify_error(&self, error: impl Into<StoreError>) -> StoreError {
         let error = self
             .caches
@@ -309,19 +308,20 @@ impl Tree {
 
     fn open(&self) -> lsm_tree::Result<OpenTree> {
         let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
-        // By default the library moves values in any merge, regardless of free space. `reclaim` moves them in steps instead.
+        // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim`
+        // rewrites them in steps instead.
         let values = KvSeparationOptions::default()
             .separation_threshold(u32::try_from(MAX_INLINE_BYTES).expect("a small number"))
             .file_target_size(VALUE_FILE_BYTES)
             .age_cutoff(0.0);
-        // Keys rise with time, so a table's key range filters better than a Bloom filter.
+        // The keys are revisions, which rise with time, so a table's key range filters better than a Bloom filter.
         let lsm = Config::new(&self.dir, next.clone(), visible.clone())
             .use_cache(Arc::clone(&self.caches.blocks))
             .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
             .filter_policy(FilterPolicy::disabled())
             .index_block_pinning_policy(PinningPolicy::disabled())
-            // A restore writes tables of 64 MiB. An unpartitioned index would not fit the cache, so each get would read all of
-            // it.
+            // A restore writes tables of 64 MiB. Their index must be partitioned: as a whole it would not fit the cache, and each
+            // lookup would read all of it.
             .index_block_partitioning_policy(PinningPolicy::all(true))
             .with_kv_separation(Some(values))
             .open()?;
@@ -392,8 +392,8 @@ impl Tree {
         Ok(result)
     }
 
-    /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no descriptor to
-    /// sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
+    /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no file descriptor
+    /// to sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
     fn roll_back_manifest(
         &self,
         lsm: &AnyTree,
@@ -493,6 +493,7 @@ impl Tree {
         }
         let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
+            // An empty change deletes the versions that no view pins any more.
             self.change(|_, _| Ok::<_, StoreError>(()))?;
             if self.garbage_stats().unmerged_tables >= MERGE_THRESHOLD.into() {
                 self.merge(space)?;

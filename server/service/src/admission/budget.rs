@@ -1,7 +1,7 @@
 //! A node-wide budget of bytes or slots that no single holder, such as a client address or a group, can exhaust.
 //!
-//! One holder can take three quarters of a budget. From the last quarter, the next holder gets a sixteenth of the budget, and
-//! each further holder less. A few holders therefore cannot use a budget up.
+//! The first three quarters of a budget are granted to any holder. The last quarter is rationed: the first holder to draw on it can
+//! have a sixteenth of the whole budget, and each further holder less. Exhausting a large budget thus takes hundreds of holders.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,9 +12,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// A budget, and the amount that each holder has reserved.
-///
-/// The last quarter is kept for holders with small reservations. The first of them may take a sixteenth of the whole budget, and
-/// each further one less. Exhausting the budget thus takes hundreds of holders.
 #[derive(Debug)]
 pub struct Budget<K> {
     limit: AtomicUsize,
@@ -44,7 +41,8 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         Self::with_floor(limit, 0)
     }
 
-    /// Creates a budget in which each holder may always reserve `floor`. Use it only for holder keys that clients cannot invent.
+    /// Creates a budget in which each holder may always reserve `floor`. Clients must not be able to create holders at will,
+    /// because each new holder could then exceed the limit by `floor`.
     pub fn with_floor(limit: usize, floor: usize) -> Arc<Self> {
         let reserved = Mutex::new(Reserved {
             total: 0,
@@ -204,21 +202,21 @@ mod tests {
     #[test]
     fn a_greedy_holder_leaves_room_for_modest_ones() {
         let budget = Budget::new(64);
-        let all_of = |holder| -> Vec<_> { std::iter::from_fn(|| budget.take(holder, 1)).collect() };
-        let held = [0, 1, 2, 3, 4, 5].map(all_of);
+        let reserve_all = |holder| -> Vec<_> { std::iter::from_fn(|| budget.take(holder, 1)).collect() };
+        let held = [0, 1, 2, 3, 4, 5].map(reserve_all);
         assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
         drop(held);
         assert!(budget.reserved.lock().by_holder.is_empty());
-        assert_eq!(all_of(5).len(), 48);
+        assert_eq!(reserve_all(5).len(), 48);
     }
 
     #[test]
-    fn a_whole_subnet_does_not_take_all_calls() {
+    fn exhausting_a_large_budget_takes_more_than_256_holders() {
         let budget = &Budget::new(32_768);
-        let all_of = |holder| std::iter::from_fn(move || budget.take(holder, 1));
-        let mut held: Vec<_> = (0..256).flat_map(all_of).collect();
+        let reserve_all = |holder| std::iter::from_fn(move || budget.take(holder, 1));
+        let mut held: Vec<_> = (0..256).flat_map(reserve_all).collect();
         assert!(budget.can_take(256, 1));
-        held.extend((256..1000).flat_map(all_of));
+        held.extend((256..1000).flat_map(reserve_all));
         assert_eq!(held.len(), 32_768);
     }
 }

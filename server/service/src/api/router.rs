@@ -57,19 +57,22 @@ pub(crate) fn serve(
     stopped: oneshot::Receiver<()>,
 ) -> Result<JoinHandle<()>, tonic_reflection::server::Error> {
     let node = operations.node.clone();
-    // The part of this node that communicates with the cluster's directory.
+    // The agent is the part of this node that communicates with the cluster's metadata group (the directory).
     let agent = Arc::clone(&operations.agent);
     // Nonzero once the node's log or store has failed.
     let failed = node.host.metrics().fenced.clone();
     let requests = Arc::clone(&metrics.calls);
     let pages = health::router(node.gate.clone(), metrics);
+    // `node.gate` is the entry point through which all services reach the groups.
     let kv_service = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());
+    // The guard authorizes and audits each request before it reaches a service.
     let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
     let routes = services(Arc::clone(operations), health_service)?
         .add_service(ConsoleServer::new(ConsoleService(console.clone())))
         .add_service(kv_service.clone())
         .into_axum_router()
+        // These routes serve large streamed responses, and count each message against the memory budget.
         .merge(streamed::router(&node.gate))
         .layer(guard);
     let console = console::router(routes.clone(), console);
@@ -129,10 +132,10 @@ fn services(
 
 /// Refuses requests that are not gRPC, to prevent cross-site request forgery.
 ///
-/// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check: 1. an operator runs
-/// a node on their own machine; 2. they open a foreign web page; 3. its script posts to the node, which does not
-/// authenticate local clients. A browser cannot pass the check: it uses HTTP/2 only with TLS, and sends a preflight
-/// request before it uses this content type.
+/// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check: 1. an operator runs a node on their
+/// own machine; 2. they open a malicious web page; 3. its script posts to the node, which does not authenticate local clients.
+///
+/// A browser cannot pass the check: it uses HTTP/2 only with TLS, and sends a preflight request before it uses gRPC's content type.
 async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {
     if is_grpc(&request) {
         next.run(request).await

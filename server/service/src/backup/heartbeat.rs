@@ -1,7 +1,7 @@
 //! Writes this node's backup heartbeats, which show that the backups of its idle groups are current.
 //!
-//! A heartbeat is an object in the bucket, and is unrelated to Raft's heartbeats.
-//! Each heartbeat has one claim for each group: where the group's backup ends, and the time until which that backup is complete.
+//! An idle group uploads nothing, so its backup alone would look outdated. A heartbeat is an object in the backup bucket, unrelated
+//! to Raft's heartbeats. It has one *claim* for each group: where the group's backup ends, and until which time it is complete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) struct Sent {
     /// Which of the node's two heartbeat objects was written. They are overwritten in turn.
     slot: bool,
     time: Time,
-    /// Each group's id, and where its backup ended.
+    /// Each group's id, and the end of its backup as a timeline, a revision and a log index.
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
@@ -35,16 +35,18 @@ fn wall_time(at: Duration, wall: impl Fn() -> Time, monotonic: impl Fn() -> Dura
 }
 
 impl Shipper {
-    /// Records a claim for the next heartbeat. Its time is capped at this node's last contact with the directory's leader.
+    /// Records a claim for the next heartbeat.
     ///
-    /// Otherwise: 1. a group's leader is frozen or cut off; 2. its successor accepts writes; 3. the old
-    /// leader claims that the group was idle.
+    /// The claim's time is capped at this node's last contact with the leader of the directory, the cluster's metadata group.
+    /// Otherwise: 1. a group's leader is frozen or cut off; 2. its successor accepts writes; 3. the old leader claims that the
+    /// group was idle.
     pub(super) fn claim(&self, mut claim: Claim) {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
         claim.complete_millis = claim.complete_millis.min(contact.0);
         let mut next_heartbeat = self.known.lock();
         if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
+            // If the clock was set back, the earlier claim's time is in the future. It is cleared, or it would outrank this one.
             earlier.retract_after(Time::now());
         }
         next_heartbeat.note(claim);
@@ -53,6 +55,7 @@ impl Shipper {
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {
+            // Wake half an interval before each multiple of the interval.
             sleep_until_slot(interval, interval / 2).await;
             // An unchanged heartbeat is repeated every `IDLE_INTERVALS` intervals. Half an interval is subtracted, so that timer
             // jitter skips none.
@@ -63,10 +66,12 @@ impl Shipper {
 
     /// Uploads a heartbeat, unless one was uploaded after `since` and no group's backup has advanced.
     pub(super) async fn send_heartbeat(self: &Arc<Self>, since: Time) {
+        // No heartbeat is sent before this node has seen a backup of the directory's records in the bucket.
         if self.records.newest.borrow().is_none() {
             return;
         }
         let mut sent = Arc::clone(&self.sent).lock_owned().await;
+        // The directory's leader adds a claim for the backup of those records.
         self.claim_records();
         let is_group_backed_up = |group: u32| {
             let catalog = self.node.gate.backend().catalog();
@@ -97,6 +102,7 @@ impl Shipper {
             *sent = next;
             Ok(())
         });
+        // Group 0 stands for a job of the whole node.
         self.record_job_result(GroupId(0), "the heartbeat", put.await.err().as_ref());
     }
 }
@@ -108,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_between_the_clocks_makes_no_contact_later() {
+    fn a_pause_between_clock_readings_makes_the_wall_time_earlier() {
         let (start, contact) = (1_000_000, 2000);
         for pause in [0, 1, 60_000] {
             let uptime = Cell::new(5000);

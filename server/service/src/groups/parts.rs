@@ -59,7 +59,7 @@ impl NodeParts {
         self.gate
             .backend()
             .log_space
-            // The field is a `Probe`, which runs the query on another thread and caches its result.
+            // `ask` runs the query on another thread, and caches its result.
             .ask(move || Arc::new(log.space()))
             .await
     }
@@ -76,8 +76,8 @@ impl NodeParts {
         self.gate.backend().disk_space.ask(query).await
     }
 
-    /// Returns the command-line flags that name an unusable certificate, key or revocation file.
-    /// The node serves with the earlier contents of those files.
+    /// Returns the command-line flags whose certificate, key or revocation file has become unusable.
+    /// The node keeps using the earlier contents of those files.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
         let api_flags = self
             .certificates

@@ -1,4 +1,4 @@
-//! The HTTP server of the metrics port. A connection serves one request, or one request at a time with HTTP/2.
+//! The HTTP server of the metrics port. An HTTP/1 connection serves a single request, and an HTTP/2 connection one at a time.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -54,6 +54,7 @@ pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
             .serve_connection(TokioIo::new(connection), service)
             .into_owned();
         connections.spawn(async move {
+            // The slot counts this connection against `PORT_FILES` until the task ends.
             let _slot = slot;
             timeout(CONNECTION_TIME, served).await
         });

@@ -21,7 +21,7 @@ use crate::cli::{
 };
 use crate::key_client::{KeyClient, revision_request};
 
-/// Upper bound for a value from standard input. It exceeds every node's limit, so that the node reports its actual limit.
+/// Upper bound for a value from standard input. It is above every node's limit, so that a long value gets the node's own error.
 const MAX_INPUT_BYTES: u64 = 64 << 20;
 /// In etcd's API, this range end means "no upper bound". As both key and range end, it selects all keys.
 pub(super) const NO_UPPER_BOUND: &[u8] = b"\0";
@@ -139,6 +139,7 @@ pub(in crate::cli) fn print_range(args: &GetArgs, response: &RangeResponse) -> R
     }
 }
 
+/// Connects and runs a range request. `what` names the command in errors.
 pub(in crate::cli) async fn read(
     what: &'static str,
     keys: &KeyArgs,
@@ -217,6 +218,7 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let (client, mut request) = (&keys.client, keys.request(requests));
     request.metadata_mut().remove("grpc-timeout"); // a watch has no deadline
     let mut watch = client.watch();
+    // `answer` applies the client's timeout to the start of the call only.
     let mut changes = client.answer("watch", watch.watch(request)).await?;
     while let Some(response) =
         (changes.message().await).map_err(|status| client.failure("watch", status))?
@@ -284,7 +286,7 @@ mod tests {
         for (prefix, want) in [
             (&b"user/"[..], (&b"user/"[..], &b"user0"[..])),
             (b"a\xff\xff", (b"a\xff\xff", b"b")),
-            (b"\xff", (b"\xff", b"\0")), // nothing sorts after all 0xff
+            (b"\xff", (b"\xff", b"\0")), // a prefix of only 0xff bytes has no upper bound
             (b"", (b"\0", b"\0")),       // all keys
         ] {
             let (key, end) = prefix_range(Bytes::from_static(prefix));
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn del_without_an_end_is_one_key() {
+    fn a_range_without_an_end_selects_one_key() {
         let key = Bytes::from_static(b"a");
         assert_eq!(
             key_range(key.clone(), None, false),

@@ -34,8 +34,9 @@ pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest>
     guarded_transaction(revision, ops.collect())
 }
 
-/// Like [`transaction`], but deletes adjacent keys as one range. `present` must have the group's keys from the first deleted key
-/// to the last.
+/// Like [`transaction`], but deletes adjacent keys as one range, so that a revision with many deletions fits one transaction.
+///
+/// `present` must contain all keys that the group has between the first and the last deleted key.
 pub(super) fn with_ranges(
     revision: i64,
     events: &[Event],
@@ -171,7 +172,7 @@ mod tests {
         for (changes, want) in [
             (&["-a", "-b", "-c"][..], r"-a..c\x00"),
             (&["-a", "-c"], r"-a..a\x00 -c..c\x00"),
-            (&["-b", "-a"], r"-b..b\x00 -a..a\x00"), // in this order
+            (&["-b", "-a"], r"-b..b\x00 -a..a\x00"), // the order of the events is kept
             (&["-a", "-b", "+bb", "-c"], r"-a..b\x00 +bb -c..c\x00"),
             (&["-a", "-b", "-c", "+bb"], r"-a..b\x00 -c..c\x00 +bb"),
         ] {
@@ -184,10 +185,10 @@ mod tests {
         }
     }
 
-    /// Otherwise: 1. a deletion is sent twice; 2. one of the two takes effect; 3. the key is put again; 4. the other one deletes
-    /// it.
+    /// Without the guards: 1. a deletion is sent twice; 2. the first request takes effect; 3. the key is put again; 4. the second
+    /// request deletes it.
     #[test]
-    fn a_transaction_is_done_once_whatever_it_does() {
+    fn every_operation_is_guarded_against_a_second_application() {
         let events = [event("a", true), event("b", false)];
         let txn = transaction(7, &events).expect("it is small");
         assert_eq!(text(&txn), "-a.. +b");

@@ -1,15 +1,16 @@
 //! Decides which groups must stop growing, because their in-memory key indexes would exhaust the node's memory.
 //!
-//! A group stops when its index exceeds a multiple of the memory that is still free for all indexes. The largest group therefore
-//! stops first and leaves memory for the others, and groups of equal size stop together.
+//! A stopped group refuses requests that add data. A group is stopped when its index exceeds a multiple of the memory that is still
+//! free for all indexes. The largest group therefore stops first and leaves memory for the others. Groups of equal size stop
+//! together.
 //!
 //! The free memory is computed from the estimated index sizes, which fall after a compaction even if the allocator keeps the
 //! pages. The kernel's figure can only lower the result. It accounts for memory that no estimate covers.
 //!
 //! The functions here read no clock and do no I/O.
 //!
-//! A stop is the restriction under which a group refuses requests that add data. An index is loaded while its group is in use. In
-//! a [`Footprint`], `resident_bytes` is the index's current memory, and `loaded_bytes` is its size when it is loaded.
+//! An index is loaded into memory only while its group is in use. In a [`Footprint`], `resident_bytes` is the memory that the index
+//! uses now, and `loaded_bytes` is the memory that it uses when it is loaded.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +26,7 @@ const CRITICAL_BYTES: u64 = 64 << 20;
 /// Which requests that add data a group refuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stop {
-    /// Only large requests. Small ones pass, as they do just beyond a quota, because a client may need a write to
-    /// record its compaction.
+    /// Only large requests. Small ones are accepted, because a client may need a write to record its compaction.
     Large,
     /// Every request that adds data.
     All,
@@ -65,8 +65,8 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Returns the total index size that is never treated as the cause of a shortage: the indexes' share of the
-    /// default `--memory`.
+    /// Returns the memory that the indexes may always use together, even during a shortage. It is their share of the default
+    /// `--memory`.
     fn guaranteed_bytes(self) -> u64 {
         self.limit_bytes / 8
     }
@@ -95,8 +95,9 @@ impl Memory {
     /// Returns whether no further index may be loaded. That blocks reads too, so both the estimate and the kernel
     /// must show a shortage.
     ///
-    /// The kernel's figure suffices just before the kernel would kill the node. Otherwise: 1. the allocator keeps the pages of
-    /// unloaded indexes; 2. other threads load the indexes again, within the estimate; 3. the node needs that memory twice.
+    /// One exception applies: the kernel's figure alone decides when the kernel is about to kill the node. The estimate misses this
+    /// case: 1. the allocator keeps the pages of unloaded indexes; 2. other threads load the indexes again, into new pages; 3. the
+    /// node uses twice the estimated memory.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
         (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
@@ -104,11 +105,11 @@ impl Memory {
     }
 }
 
-/// Returns the index size up to which a group may grow even without free memory. Such groups share an eighth of the capacity.
+/// Returns the index size up to which a group is never stopped, even without free memory.
 ///
-/// Each loaded group gets an equal part of that eighth. Large groups need no part, so much smaller groups may use all of it while
-/// the kernel has memory. Otherwise: 1. large groups grow one after another; 2. they are all loaded again at once, and take all
-/// free memory; 3. an unrelated small group is stopped.
+/// An eighth of the capacity is a pool for this exemption, and each loaded group gets an equal part of it. While the kernel has
+/// memory, groups that are much smaller than the largest one may share the whole pool. Otherwise: 1. large groups grow one after
+/// another; 2. they are all loaded again at once, and take all free memory; 3. an unrelated small group is stopped.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let exempt_pool_bytes = memory.capacity_bytes() / 8;
     let resident = groups
@@ -145,12 +146,12 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -
     let hysteresis = |is_in_effect: bool| if is_in_effect { capacity / 32 } else { 0 };
     let exempt_limit = exempt_bytes(memory, groups);
 
-    // The directory, the group that holds the cluster's metadata, is never stopped.
+    // Tenants are all groups except the directory, which holds the cluster's metadata and is never stopped.
     let tenants = groups
         .iter()
         .filter(|footprint| !is_directory(footprint.group.0));
     let mut stops = Stops::new();
-    // Groups that grew one after another may each fit alone, and fail only when their clients all return at once.
+    // The warning also covers indexes that each fit alone, but would not fit if all were loaded at once.
     let all_bytes: u64 = groups.iter().map(|footprint| footprint.loaded_bytes).sum();
     let mut is_memory_low = all_bytes + hysteresis(previous.warning.is_some()) > capacity;
     for tenant in tenants.clone() {

@@ -1,4 +1,6 @@
-//! Queries for the leaders and members of this node's groups, as of the last event.
+//! Queries for the leaders and members of this node's groups. The [`EventHub`] answers them from the events that it has seen.
+//!
+//! The tuple `GroupState::leader` holds the newest term (`.0`) and that term's leader, if one is known (`.1`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,9 +77,9 @@ impl EventHub {
             .map_or(0, |group| group.leader_changes)
     }
 
-    /// Returns the command format (the version of the commands' encoding) that `read_format` reads from a group's membership, or
-    /// `None` if
-    /// the group has no local replica.
+    /// Returns the version of a group's command encoding, or `None` if the group has no local replica.
+    ///
+    /// A membership records several such versions, and `read_format` selects one.
     pub(crate) fn format(
         &self,
         group: GroupId,
@@ -142,6 +144,7 @@ impl EventHub {
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
+        // `replays` lists the replicas that have loaded a state, and have not yet caught up with their leader.
         let without_state = groups.filter(|group| self.lacks_state(group));
         let replaying = node_state
             .replays

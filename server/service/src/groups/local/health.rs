@@ -1,9 +1,9 @@
 //! Connects the node to the [health state machine](multiraft_server_cluster::internal::health), which has all
 //! rules and thresholds.
 //!
-//! [`observe`] collects the inputs of a step, and [`driver`] carries out its actions. Each step yields verdicts, which are its
-//! conclusions about the node and its peers. Forwarding, streams, the health pages, the planner's reports, the console and the
-//! metrics read them here.
+//! The state machine runs in steps. [`observe`] collects the inputs of a step, and [`driver`] carries out its actions. Each step
+//! also yields *verdicts*: conclusions about the node and its peers, such as which of them have a full disk. The rest of the node
+//! reads the verdicts through the methods in this file.
 
 pub(crate) mod attempts;
 pub(crate) mod driver;
@@ -84,7 +84,7 @@ impl HostBackend {
         Arc::clone(&self.monitor.verdicts.read())
     }
 
-    /// Returns the election timeout, but at least a second.
+    /// Returns the election timeout, but at least a second. Forwarding derives its waiting times from it.
     pub(crate) fn election_time(&self) -> Duration {
         self.monitor.settings.election_time
     }
@@ -106,6 +106,7 @@ impl HostBackend {
         match self.verdicts().streams(group, self.observe_replica(group)) {
             Streams::Stay => Ok(()),
             Streams::Evict => Err(eviction()),
+            // The replica has no state, and `check_local` returns the error that says why.
             Streams::LackState => self.check_local(group).map(drop),
             Streams::Wait(why) => Err(BackendError::Unavailable(format!(
                 "this node's replica of group {group} {why}: ask another node"
@@ -116,6 +117,7 @@ impl HostBackend {
     /// Returns this node's health for a peer. It is measured now, because the peer assumes that it is no older than its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
         let disk = host::observe_disk(&self.host, || self.host.has_room());
+        // `unsettled` lists the local replicas that are not in normal service, such as those without a leader.
         self.events.unsettled().health_for_peer(disk)
     }
 
