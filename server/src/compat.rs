@@ -200,7 +200,8 @@ pub mod etcd {
 pub mod events {
     pub use multiraft_server_service::groups::events::EventHub;
 
-    /// The delivery of events to watchers. `LOT` watchers are woken at a time, and `Lost` is the error of a slow one.
+    /// The delivery of events to watchers. `LOT` is the number of watchers that are woken at a time. `Lost` is the error for a
+    /// watcher that is too slow.
     pub mod feed {
         pub use multiraft_server_service::groups::events::feed::{
             Feed, LOT, Lost, PAUSE, RING_EVENTS, Watcher,

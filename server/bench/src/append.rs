@@ -1,7 +1,9 @@
 //! The append workload. Each writer thread appends to its groups round-robin, and waits until each append is durable.
 //!
-//! The concurrency therefore depends only on the number of threads. The thread that samples the sync counter also opens and
-//! closes the writers' measurement window. Even if it runs late on a busy machine, both counts cover the same time.
+//! The concurrency therefore depends only on the number of threads.
+//!
+//! The main thread samples the store's sync counter, and also tells the writers when the measurement window begins and ends. The
+//! counts of syncs and appends thus cover the same time, even if that thread runs late on a busy machine.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +21,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// The writers start together, after this delay plus [`THREAD_DELAY`] for each thread that has to be spawned.
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
-/// The number of appends between two compactions of a group, with steady compaction. The entries of that many appends are kept.
+/// With [`Compaction::Steady`], a group compacts its log after this many appends, and keeps the entries of as many appends.
 const COMPACTION_PERIOD_APPENDS: u64 = 64;
 
 /// The parameters of one run of the append workload.
@@ -147,6 +149,7 @@ pub(super) fn run(
         let outcome = stop
             .sleep_until(start + plan.warmup, check_store)
             .and_then(|()| {
+                // The zero is a placeholder for the number of syncs, which is set below.
                 let (bytes, mut start_counters) = (store.written_bytes(), Counters::now(dir, 0));
                 let window_start = Instant::now();
                 start_counters.syncs = store.syncs(); // read last, because sampling the other counters is slow
@@ -189,8 +192,8 @@ pub(super) fn run(
         }
         first_error.map_or(Ok(()), Err)?;
         (measurement.time, measurement.log_bytes, measurement.spent) = outcome?;
-        // Each round of a writer needs its own sync. The counter may miss the first round's sync, which can start before the
-        // window.
+        // Each round of a writer needs its own sync, so the number of rounds is a lower bound for the syncs. The counter can be
+        // below it, because the first round's sync may precede the window.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
         Ok(measurement)
     })
@@ -241,16 +244,16 @@ mod tests {
     use super::*;
     use crate::sync_counter::SyncCounter;
 
-    const SECONDS: Duration = Duration::from_millis(100);
+    const WINDOW: Duration = Duration::from_millis(100);
 
-    /// A store with one sync for each append, which delays the sampling thread once for longer than the window.
+    /// A store with one sync for each append. Its first `check` delays the sampling thread for longer than the window.
     #[derive(Default)]
-    struct Delaying {
+    struct DelayingStore {
         syncs: SyncCounter,
         has_delayed: AtomicBool,
     }
 
-    impl Store for Delaying {
+    impl Store for DelayingStore {
         fn writer(&self, _: u32) -> impl Writer {
             self.syncs.clone()
         }
@@ -261,7 +264,7 @@ mod tests {
 
         fn check(&self) -> Result<(), BenchError> {
             if !self.has_delayed.swap(true, Ordering::Relaxed) {
-                std::thread::sleep(3 * SECONDS);
+                std::thread::sleep(3 * WINDOW);
             }
             Ok(())
         }
@@ -276,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_sample_counts_appends_and_syncs_of_the_same_time() {
+    fn appends_and_syncs_cover_the_same_window_when_the_sampler_is_late() {
         let plan = Plan {
             groups: 4,
             writers: 4,
@@ -284,15 +287,15 @@ mod tests {
             batch: 1,
             depth: 1,
             warmup: Duration::ZERO,
-            seconds: SECONDS,
+            seconds: WINDOW,
             compaction: Compaction::Never,
         };
-        let (store, bar) = (Delaying::default(), ProgressBar::hidden());
+        let (store, bar) = (DelayingStore::default(), ProgressBar::hidden());
         let measurement = run(&store, &plan, &Stop::default(), &bar, &std::env::temp_dir());
         let measurement = measurement.expect("the store does not fail");
         let (appends, syncs) = (measurement.latency.len(), measurement.spent.syncs);
         // Each writer may be within an append when the window begins.
         assert!(appends <= syncs + 4, "{appends} appends, {syncs} syncs");
-        assert!(measurement.time >= SECONDS);
+        assert!(measurement.time >= WINDOW);
     }
 }

@@ -10,11 +10,12 @@ use crate::{BenchError, Issuer, OutputFormat, fsync, kv, tenants};
 
 /// A future that runs a benchmark and prints its report.
 ///
-/// Boxing makes the future compile in this crate. An unboxed one would compile in the caller's, at that crate's optimisation
-/// level.
+/// Boxing makes the compiler generate the future's code in this crate. The code of an unboxed future would be generated in the
+/// caller's crate, at that crate's optimisation level.
 pub type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
-// `Connection` has the program's flags for endpoints and credentials. A doc comment would become the help of `bench`.
+// `Connection` has the program's flags for endpoints and credentials.
+// This is no doc comment, because clap would print one as the help text of `bench`.
 #[derive(Debug, Subcommand)]
 pub enum Command<Connection: Args> {
     /// Measure how many appends share an fsync as the number of groups grows.
@@ -54,23 +55,24 @@ pub enum Command<Connection: Args> {
 }
 
 impl<Connection: Args> Command<Connection> {
-    /// Starts the benchmark. `read` takes the connection flags, and returns the client's options and whether the output is JSON.
-    pub fn run(self, read: fn(&Connection) -> (Options, bool)) -> Running {
+    /// Starts the benchmark. `client_options` converts the connection flags to the client's options and whether the output is JSON.
+    pub fn run(self, client_options: fn(&Connection) -> (Options, bool)) -> Running {
         match self {
             Self::Fsync(args) => fsync::start(args),
             Self::Kv { args, connection } => {
-                let (options, is_json) = read(&connection);
+                let (options, is_json) = client_options(&connection);
                 kv::start(args, options, OutputFormat::of_json_flag(is_json))
             }
             Self::Tenants { args, connection } => {
-                let (options, is_json) = read(&connection);
+                let (options, is_json) = client_options(&connection);
                 tenants::start(args, options, OutputFormat::of_json_flag(is_json))
             }
         }
     }
 }
 
-/// Starts a benchmark of the log or the engine, which runs in this process and needs no server.
+/// Starts a benchmark of the log or the engine, which runs in this process and needs no server. `issuer` creates the nodes'
+/// certificates for `--tls`.
 #[inline(never)]
 pub fn run_local(args: BenchArgs, issuer: Issuer) -> Running {
     Box::pin(crate::run_until_stopped(args, issuer))

@@ -85,6 +85,7 @@ impl Store for Shards<'_> {
 
 struct Shard<'a> {
     store: &'a LogStore,
+    /// The shard's id, which the log passes back in `on_durable`.
     number: u32,
     /// The sequence number of the last submitted batch.
     ticket: u64,

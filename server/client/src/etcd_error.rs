@@ -4,7 +4,7 @@
 
 use tonic::Status;
 
-/// An error on which a client acts.
+/// An error of etcd's API that a client handles specially.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdError {
     AuthFailed,
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_error_of_a_node_is_decoded_and_a_quotation_is_not() {
+    fn an_error_is_decoded_only_from_its_exact_message() {
         let of_auth = |refusal| refused(Refusal::Auth(refusal));
         for (status, want) in [
             (of_auth(AuthRefusal::AuthFailed), EtcdError::AuthFailed),

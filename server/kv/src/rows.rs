@@ -1,4 +1,7 @@
-//! The stored format of a group's rows. There are two main kinds: `revisions` hold the changes of keys, and `settings` all else.
+//! The format in which a group's state is stored, as rows of a sorted key-value store.
+//!
+//! There are two main kinds of rows. A row of `revisions` holds one change of a key. The rows of `settings` hold the other
+//! replicated state, such as leases and users. The first byte of a row's key gives its kind:
 //!
 //! ```text
 //! key (big endian: sorted)    value (little endian)
@@ -7,22 +10,20 @@
 //! 1, main u64, sub u32, 1     the value of a long change
 //! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the name, 6 alarms,
 //!                             7 the options
-//! 3                           the last lease checkpoint
+//! 3                           the last logged ages of the leases
 //! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64,
 //!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
-//! 5                           deleted bytes u64
+//! 5                           the bytes of deleted changes, for garbage collection: u64
 //! ```
+//! `main` and `sub` are the two parts of a [`Revision`].
+//!
 //! A group's history has one row for each change, in revision order. Each row points to the previous change of the same key, or
 //! to zero if there is none. A deletion is a tombstone of kind 2. The current state of a key is not stored separately: the
 //! in-memory index is built from these rows (`load`).
 //!
-//! The functions here take a row's key without the first byte above, which `key` adds.
+//! The functions in this file take and return row keys without their first byte. The submodule `key` adds that byte.
 //!
 //! A snapshot carries whole changes and settings in this encoding, so any change to it also needs a new version in `snapshot.rs`.
-//!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A *checkpoint*
-//! writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *digest* is a checksum of a group's
-//! state: a sum of the hashes of its rows.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
@@ -94,8 +95,8 @@ impl GroupState {
     }
 
     /// Whether `last`, the newest stored change, is consistent with this state. It must have the state's revision, because
-    /// compaction never removes the newest change. The exception is a backup whose revision `etcdutl` has raised: that revision has
-    /// no change, and is marked compacted.
+    /// compaction never removes the newest change. The exception is a state imported from an etcd backup whose revision `etcdutl`
+    /// has raised. That revision has no change, and is marked as compacted.
     pub fn matches_last_change(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
@@ -123,10 +124,12 @@ impl GroupState {
     }
 }
 
-/// A group's state, digest and totals, which are available without reading its changes. Each checkpoint stores them.
+/// A group's state, checksums and totals, which are available without reading its changes. The summary is stored each time the
+/// group's in-memory changes are written to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub state: GroupState,
+    /// The checksums of the changes and of the settings. Each is a sum of the hashes of the rows.
     pub digest: Digest,
     /// The number of stored changes.
     pub changes: u64,
@@ -259,7 +262,8 @@ const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
 /// The kind of a CORRUPT alarm. The row's key has the member id, and its value is empty.
 const SETTING_CORRUPT: u8 = 6;
-/// The kind of the options row, which exists only in a group that has applied a command of format 2.
+/// The kind of the options row. Releases before 0.1.2 do not know it, so it exists only in a group that has applied a command of
+/// the newer format 2.
 const SETTING_OPTIONS: u8 = 7;
 
 /// A row of `settings`, which hold all of a group's replicated state other than its keys.
@@ -273,11 +277,11 @@ pub(crate) enum Setting {
     },
     /// The group's name.
     Name(String),
-    /// A user, a role, or the auth revision and whether authentication is enabled.
+    /// A row of the access rules: a user, a role, or their revision together with whether authentication is enabled.
     Auth(AuthRow),
-    /// The id of a member that has the CORRUPT alarm.
+    /// The id of a member for which etcd's CORRUPT alarm is raised.
     Corrupt(u64),
-    /// The group's port, and the alarms of its clients.
+    /// The group's options, such as its own client port and the alarms that clients have raised.
     Options(GroupOptions),
 }
 
@@ -399,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_back_as_they_were() {
+    fn rows_round_trip_through_their_encoding() {
         let state = GroupState {
             applied: Index(9),
             term: Term(2),
@@ -437,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_from_before_compaction_is_known() {
+    fn the_old_state_format_without_a_compacted_revision_decodes() {
         let state = GroupState {
             applied: Index(9),
             term: Term(2),
@@ -497,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn sound_rows_fit_their_group() {
+    fn a_change_is_valid_only_if_its_revisions_are_consistent() {
         let key = |main, sub| revision_key(Revision { main, sub });
         let previous = Revision { main: 6, sub: 4 };
         let row = |mod_revision| encode_change(previous, &kv(1, mod_revision));

@@ -1,5 +1,5 @@
 //! Plans moves that even out the replica counts of the nodes in one cell (a set of nodes that share groups), and then their bytes.
-//! A node's *share* is its fair part of the load, in proportion to its weight. A *slot* is capacity for one more concurrent move.
+//! Each node should get its *share*: a part of the load in proportion to its weight.
 //!
 //! Balancing cannot oscillate, because each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two
 //! groups leaves that sum unchanged, and lowers the corresponding sum over bytes.
@@ -18,15 +18,16 @@ use crate::{Move, Planner, Reason};
 type Groups = Vec<(u32, u64)>;
 
 impl Planner {
-    /// Balances the replica counts, and then the bytes if the counts are even.
+    /// Balances the replica counts, and then the bytes if the counts are even. The planned moves are added to `round`.
     pub(crate) fn balance(&mut self, nodes: &[u32], round: &mut Round) {
         if self.balance_replicas(nodes, round) {
             self.balance_bytes(nodes, round);
         }
     }
 
-    /// Returns the groups of a node that may be moved for balance or disk space. Such a group has no hold, no move and no requested
-    /// destination, and its voters are all up and in the node's cell.
+    /// Returns the groups of a node that may be moved for balance or disk space. This excludes a group that must not move (`hold`),
+    /// is already moving, has voters chosen by the operator (`destination`), or stores the cluster's metadata (`is_essential`).
+    /// All voters must be up, stay in the cluster, and be in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
         let is_usable =
@@ -49,16 +50,18 @@ impl Planner {
     fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
         let shares = Shares::new(self, nodes, Measure::Replicas);
         let mut groups_by_node = FxHashMap::<u32, Groups>::default();
+        // The pairs of nodes between which no group may move.
         let mut exhausted_pairs = FxHashSet::default();
-        // The receivers that are at their limit of concurrent moves, and the nodes that keep their surplus for those receivers.
+        // The targets that are at their limit of concurrent moves, and the sources that wait for those targets.
         let (mut busy_targets, mut waiting_sources) = (FxHashSet::default(), FxHashSet::default());
         let mut is_even = true;
         'moves: loop {
             for (from, to) in self.pairs(nodes, &shares) {
                 let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
-                // The move must lower the sum of squares. The halves compare both nodes midway through it.
+                // The move must lower the sum of `replicas² / weight`. The sum changes by twice the difference of these two terms.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
+                // A waiting source keeps its surplus for the busy target, and gives none to a node that is already balanced.
                 let is_saved_for_busy_target = waiting_sources.contains(&from)
                     && !target.is_uneven[Measure::Replicas as usize];
                 let is_allowed =
@@ -83,6 +86,7 @@ impl Planner {
                     continue;
                 };
                 is_even = false;
+                // `has_slot` checks that the target can take one more concurrent move.
                 if target.has_slot(bytes) {
                     self.start_balancing_move(id, from, to, round);
                     continue 'moves;
@@ -122,8 +126,8 @@ impl Planner {
         }
     }
 
-    /// Chooses two groups to exchange: the largest group of `from` that narrows the gap between the nodes and is worth both
-    /// copies, and the smallest group of `to`.
+    /// Chooses two groups to exchange, and returns the larger first. The smaller is the smallest group of `to`. The larger is the
+    /// largest group of `from` that narrows the gap between the nodes by enough to justify copying both groups.
     fn exchange(
         &self,
         from: u32,
@@ -131,6 +135,7 @@ impl Planner {
         groups_by_node: &FxHashMap<u32, Groups>,
     ) -> Option<(u32, u32)> {
         let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
+        // The number of bytes whose transfer would give both nodes the same load per weight.
         let gap = (source.bytes as f64 * target.weight - target.bytes as f64 * source.weight)
             / (source.weight + target.weight);
         let &(small, small_bytes) = groups_by_node[&to]
@@ -140,7 +145,7 @@ impl Planner {
             .iter()
             .rev()
             .take_while(|(_, bytes)| bytes / 2 > small_bytes);
-        // A difference of `gap` would even the nodes out, and one below twice that still narrows the gap.
+        // The exchange transfers the difference of the two sizes. Any transfer below `2 * gap` narrows the gap; 1.5 is a margin.
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
         let &(large, large_bytes) = fitting.find(|(id, _)| self.may_move(*id, from, to))?;
         let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
@@ -152,6 +157,7 @@ impl Planner {
     /// target comes first, paired with the fullest source.
     fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
+        // Each element has a node's load per weight, its id, and its load above its share (zero if within the tolerance).
         let mut levels = Vec::new();
         for node in nodes {
             let Some(host) = self
@@ -163,6 +169,7 @@ impl Planner {
             };
             let (load, share) = (measure.of(host), shares.of(host));
             let is_uneven = &mut host.is_uneven[measure as usize];
+            // Hysteresis: balancing starts at a larger deviation than the one at which it ends.
             let tolerance = if *is_uneven {
                 BALANCE_END
             } else {
@@ -187,15 +194,15 @@ impl Planner {
         pairs
     }
 
-    /// Returns a node's movable groups, sorted by `key` of their size, and pseudo-randomly among equals.
+    /// Returns a node's movable groups, sorted by `key(size)`. Ties are broken pseudo-randomly, so a constant key shuffles them.
     fn sorted_groups(&self, node: u32, key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
         groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie_breaker(*id, !node)));
         groups
     }
 
-    /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and leave its leader a
-    /// slot for the other half of an exchange.
+    /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and `to` must have ample
+    /// disk space. The group's leader must be able to send two more snapshots, because an exchange starts two moves.
     fn may_move(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()

@@ -81,6 +81,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     {
         return Some(REFUSED_CERTIFICATE);
     }
+    // The node's message already tells the user what to do.
     if status_message::includes_advice(status) {
         return None;
     }
@@ -141,6 +142,7 @@ mod tests {
             (BackendError::Busy.into(), Some(BUSY)),
             (Status::resource_exhausted("it has taken effect"), None),
             (BackendError::NoLeader.into(), Some(NO_QUORUM)),
+            // A fenced node is one whose log or store has failed.
             (BackendError::Fenced.into(), Some(OTHER_NODE)),
             (BackendError::Timeout.into(), Some(UNKNOWN_OUTCOME)),
             (Status::deadline_exceeded(""), Some(UNKNOWN_OUTCOME)),

@@ -1,5 +1,7 @@
-//! `backup verify`: checks the records of the directory (the cluster's metadata group), and then reads each group as a restore
-//! would.
+//! `backup verify`: checks that a cluster's backup can be restored.
+//!
+//! The command first checks the backed-up records of the directory, which is the cluster's metadata group. It then reads each
+//! group's full copy (its *base*) and incremental uploads, as a restore would.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,22 +31,26 @@ pub struct Request {
 pub struct Verification<'a> {
     source: &'a Source,
     request: Request,
-    /// The time from which ages are measured. It is fixed, because the heartbeats are read only once.
+    /// The time from which ages are measured. It is fixed, because the nodes' reports of their upload progress (`heartbeats`) are
+    /// read from the bucket only once.
     pub began: Time,
     /// The groups to verify.
     pub wanted: Vec<GroupRecord>,
 }
 
 impl<'a> Verification<'a> {
-    /// Selects the groups to verify. A named tenant can also contribute its earlier groups.
+    /// Selects the groups to verify. A group in the request brings along the groups that it has replaced (its lineage), if they
+    /// would be verified without a selection too.
     pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
         let (began, mut wanted) = (Time::now(), Vec::new());
         let stored = source.work(|tenants| tenants.archive.groups()).await?;
+        // The live groups that take part in the backup are wanted. `Extent::All` adds each other group with objects in the bucket.
         let is_wanted = |group: &&GroupRecord| {
             is_served(group)
                 || (request.extent == Extent::All && stored.binary_search(&group.group_id).is_ok())
         };
         if request.groups.is_empty() {
+            // Warn of groups that are in the bucket but have no record.
             source.warn_of_unrecorded(&stored);
             wanted.extend(source.tenants.groups().filter(is_wanted).cloned());
         }
@@ -61,7 +67,7 @@ impl<'a> Verification<'a> {
         })
     }
 
-    /// Adds an error to the result if the backup is older than `max_age`.
+    /// Adds an error to the verdict if the backup is stale: the time up to which it is complete is more than `max_age` ago.
     fn check_age(&self, verdict: &mut Verdict) {
         let oldest = self.request.max_age.map(|age| self.began.minus(age));
         let stale = verdict.complete.filter(|time| Some(*time) < oldest);
@@ -75,6 +81,7 @@ impl<'a> Verification<'a> {
         let (source, request) = (self.source, &self.request);
         let mut copies = &source.tenants.copies[..];
         if request.extent == Extent::Newest || !request.groups.is_empty() {
+            // Each version of the records is uploaded `RECORDS_COPIES` times. Only the newest version is checked.
             copies = &copies[copies.len().saturating_sub(RECORDS_COPIES)..];
         }
         let mut reads = stream::iter(copies.to_vec())
@@ -94,6 +101,7 @@ impl<'a> Verification<'a> {
         }
         self.check_age(&mut verdict);
         if request.max_age.is_some() {
+            // A local clock that is behind the nodes' clocks would make a stale backup look fresh.
             let checked = source.tenants.heartbeats.check_clock(self.began);
             verdict.errors.extend(checked.err());
         }

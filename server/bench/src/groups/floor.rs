@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::super::measure::Figure;
 
 const SAMPLES: u64 = 201;
+/// The content of each write. Its bytes are arbitrary.
 const PAGE: [u8; 4096] = [7; 4096];
 /// The approximate size of an append message with one small entry.
 const MESSAGE_BYTES: usize = 128;

@@ -1,4 +1,5 @@
-//! Runs a simulated tenant's watches, with one stream on each connection, and checks the order of their events.
+//! Runs the watches of a tenant (a simulated Kubernetes control plane), and checks the order of their events. Each of the tenant's
+//! connections has one watch stream.
 //!
 //! If a stream ends, the connection moves to the next endpoint. The watches resume there, and later calls go there too.
 
@@ -48,7 +49,7 @@ pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Resu
     Ok(())
 }
 
-/// Both directions of a watch stream. Dropping it also ends the requests, which would otherwise keep the connection open.
+/// Both directions of a watch stream. Dropping it also ends the request stream, which would otherwise keep the connection open.
 struct WatchStream {
     responses: Streaming<WatchResponse>,
     _requests: mpsc::Sender<WatchRequest>,
@@ -83,6 +84,7 @@ impl Watches {
         })
     }
 
+    /// Reads the stream. Each time it ends, this counts a failure and opens a new stream.
     async fn run(mut self, stream: WatchStream) {
         let mut opened = Ok(stream);
         loop {
@@ -139,6 +141,7 @@ fn check_event(tenant: &Tenant, event: &Event) -> Option<i64> {
         .object_of(&kv.key)?
         .seen
         .swap(kv.mod_revision, Relaxed);
+    // A value starts with the scheduled time of its write, in nanoseconds since `time_origin`.
     let scheduled_offset = Duration::from_nanos(u64::from_le_bytes(*kv.value.first_chunk()?));
     tenant
         .tally

@@ -1,5 +1,5 @@
-//! A client for a cluster's directory, which is the Raft group that has the records of all nodes and groups. The module has the
-//! directory's calls, routes to its nodes, and the procedures that take several calls.
+//! A client for a cluster's directory, which is the Raft group that stores the records of all nodes and groups. The module wraps
+//! the directory's calls, connects to the cluster's nodes, and implements the procedures that take several calls.
 //!
 //! Each call and each procedure can be repeated after a failure.
 

@@ -32,13 +32,15 @@ impl NewMember {
         raft_address: Option<&str>,
         role: Role,
     ) -> Result<Self, Error> {
+        // `for_work` selects the longer timeout, because a join can take a while.
         let client = Client::connect(endpoint, options).await?.for_work();
         let mut member = own_member(&client, raft_address).await?;
         member.role = role.into();
         Ok(Self { client, member })
     }
 
-    /// Refuses a node that could not serve a group's port, or would stop serving another group's.
+    /// Checks the node for a group that has its own client port. Fails if another group on the node uses that port, or if the
+    /// node's version is too old.
     async fn check_port(&self, group: &GroupStatus) -> Result<(), Error> {
         let (node, port) = (self.client.status(&[]).await?, group.port);
         let other = node
@@ -95,7 +97,7 @@ pub async fn add(
         new.check_port(group).await?;
     }
     let members = status.groups.into_iter().flat_map(|group| group.members);
-    // The node replaces any invitation (placeholder learner) for its address.
+    // An invitation is a placeholder learner that was added by address before its node ran. The new node replaces it.
     let (invited, members): (Vec<_>, Vec<_>) = members.partition(|other| {
         Invitation::of(other.node_id).is_some()
             && other.role() == Role::Observer
@@ -103,7 +105,8 @@ pub async fn add(
             && (&other.host, other.port) == (&new.member.host, new.member.port)
     });
     let all = [members.as_slice(), std::slice::from_ref(&new.member)].concat();
-    // If one of the nodes belongs to a cluster's directory (its metadata group), the others must be enrolled in it too.
+    // A node that is registered ("enrolled") in a cluster's metadata group refuses unregistered peers. If either node is
+    // enrolled, all members are therefore enrolled first.
     enrol_together("add", &[member, &new.client], &all, options).await?;
     for MemberConfig { node_id, .. } in invited {
         member.remove_member("add", group_id, node_id).await?;

@@ -1,4 +1,4 @@
-//! Uploads a snapshot to one node, which starts a group from it.
+//! Imports a group: uploads a snapshot to one node, which starts a new group from it.
 
 use std::time::Duration;
 
@@ -40,6 +40,7 @@ pub struct Importer {
 impl Importer {
     /// Prepares imports at the node of `client`.
     pub async fn at(client: Client) -> Result<Self, Error> {
+        // An import takes long, so the client needs its longer timeout.
         let client = client.for_work();
         let member = own_member(&client, None).await?;
         Ok(Self { client, member })
@@ -49,7 +50,7 @@ impl Importer {
         self.member.node_id
     }
 
-    /// Starts the group on this node, with the snapshot that `send` sends.
+    /// Starts the group on this node. The callback `send` writes the snapshot's parts to the channel that it gets.
     pub async fn import<E: From<Error>, S: Future<Output = Result<(), E>>>(
         &self,
         group_id: u32,
@@ -65,8 +66,8 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // A revision bump (`--bump-revision`) raises the revision of the imported data. It is first sent in a request without a
-        // group. An older node refuses that request, whereas it would silently ignore the option.
+        // `--bump-revision` raises the revision of the imported data. An older node would silently ignore that option. The stream
+        // therefore starts with an extra request that has the options but no group, which an older node refuses.
         let bump = group
             .options
             .clone()

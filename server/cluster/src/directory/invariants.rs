@@ -1,8 +1,7 @@
-//! Checks the invariants of the records. They hold after every batch, even if the remaining batches of a change are never
-//! written.
+//! Checks the invariants of the directory, which is the Raft group that stores a record of each node and each group.
 //!
-//! A group is live until it is deleted. A tenant is the identity in a group's client certificates. When an import replaces a
-//! group, that import is the group's successor and takes over its tenant.
+//! A large change of the records is written in several batches. The invariants hold after every batch, even if the remaining
+//! batches are never written.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +26,7 @@ impl Directory {
         }
     }
 
+    /// Checks one group's record. Each message describes the violation.
     fn check_record(&self, group: &GroupRecord) {
         let (catalog, cluster, id) = (&self.catalog, self.cluster(), group.group_id);
         let require = |holds: bool, fault: &str| assert!(holds, "{fault}: {group:?}");
@@ -35,12 +35,15 @@ impl Directory {
         let is_distinct = members(group).all(|node| nodes.insert(node));
         require(is_distinct, "a node with two roles");
         if is_directory(id) {
+            // The record describes a directory itself. Only the current directory may be live (not deleted).
             let is_current = catalog.directory() == Some(group);
             return require(is_live(group) == is_current, "not one directory");
         }
         require(id < cluster.next_group_id, "an id that is still free");
+        // A successor is a group that was imported to replace this one. Zero means that there is none.
         let successor = catalog.group(group.successor);
         require(group.successor == 0 || successor.is_some(), "no successor");
+        // A tenant is the identity in a group's client certificates. It has one live group, and passes to the group's successor.
         let (directory, tenant) = tenant_of(group, cluster.directory_id);
         if is_live(group) {
             let holder = catalog.of_tenant_from(directory, tenant);

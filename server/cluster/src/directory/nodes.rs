@@ -1,10 +1,11 @@
-//! The directory's view of nodes: their enrolment, their desired state (`Wish`), and their health.
+//! Tracks the cluster's nodes for the directory, which is the Raft group that stores a record of each node and each group.
 //!
-//! A node's health follows from the state of its disk and from its silence, which is the time since its last report. A new leader
-//! counts every silence from zero. `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
+//! A node gets its record when it is enrolled. The record has the state that the operator wants for the node (`Wish`). Each node
+//! keeps a copy of all records, and reports to the directory's leader regularly.
 //!
-//! A cell is a set of nodes that share groups. The planner, which places the replicas, guards a cell in which many nodes fail at
-//! once (a mass failure).
+//! The leader derives a node's health from the state of its disk and from its silence, which is the time since its last report. A
+//! new leader counts every silence from zero. The health goes to the planner, which places the replicas.
+//! `docs/internals/cluster.md#the-planner` lists the effect of each length of silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,21 +19,21 @@ use super::Directory;
 use crate::internal::seats::share_seat;
 use crate::{Change, address, position};
 
-/// The lengths of silence at which a node's health gets worse. The cluster's `dead_after_millis` takes precedence over them.
+/// The lengths of silence at which a node's health gets worse. A shorter `--dead-after` makes the node dead without these steps.
 const LATE_AFTER: Duration = Duration::from_secs(3);
 const SILENT_AFTER: Duration = Duration::from_secs(10);
 const ABSENT_AFTER: Duration = Duration::from_secs(30);
 
-/// The leader's in-memory state for one node.
+/// The leader's in-memory state for one node. Its times are on the clock `Now::led`, which measures how long this leader has led.
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// The time of the node's last report. Before the first report, the time at which this leader learnt of the node.
     pub since: Duration,
-    /// The last time at which a node of the same cell returned during a mass failure. `--dead-after` restarts at this time.
+    /// The time from which `--dead-after` counts at the earliest. `observe_node` restarts it when many nodes have failed at once.
     pub dead_timer_start: Duration,
     /// The node's last report, without its groups.
     pub report: Option<ReportRequest>,
-    /// The generation and revision of the node's copy of the records.
+    /// The version of the node's copy of the records: the generation, which rises with each recovery, and the revision.
     pub copy: (u32, u64),
     /// Whether the node's newest report says that its disk hangs or has failed.
     has_failed: bool,
@@ -46,7 +47,8 @@ pub fn reused_id(node: u32) -> String {
     )
 }
 
-/// Assigns a new node to a cell (a set of nodes that share groups), and adds it to the planner.
+/// Assigns a new node to a cell (a set of nodes that share groups), and adds it to the planner. `predecessor` is the node that had
+/// the same address before.
 pub(crate) fn with_cell(
     planner: &mut Planner,
     node: NodeRecord,
@@ -136,18 +138,18 @@ impl Directory {
         }
     }
 
-    /// Whether the first report of some node may still arrive. A placement at this point would avoid a healthy node.
+    /// Whether the first report of some node may still arrive. Replicas that are placed before then would avoid a healthy node.
     pub fn awaits_reports(&self) -> bool {
         (self.unheard())
             .any(|node| self.silence(node.node_id) < LATE_AFTER && !self.has_failed(node.node_id))
     }
 
-    /// Returns the nodes that are not up. They may not know yet of their adoption, or of a recovery of the directory.
+    /// Returns the nodes that are not up. They may not know yet that they were enrolled, or that the directory was recovered.
     pub fn unheard(&self) -> impl Iterator<Item = &NodeRecord> {
         (self.unretired_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
     }
 
-    /// Records the node's part of a report. Returns whether the rest of the report should be used.
+    /// Records what a report says about the node itself. Returns whether the report's data on groups should be used too.
     pub(super) fn observe_node(&mut self, report: ReportRequest) -> bool {
         let (Some(node), Some(copy)) = (&report.node, &report.copy) else {
             return false;
@@ -157,7 +159,8 @@ impl Directory {
         if !is_enrolled || copy.directory_id != self.cluster().directory_id {
             return false;
         }
-        // A copy that is ahead of the leader's is from another history. The leader fetches it when it compares copies.
+        // A copy that is newer than the leader's records was not written by this leader. The leader fetches such a copy elsewhere,
+        // when it compares the nodes' copies.
         if position(copy) > position(&self.cluster()) {
             return false;
         }
@@ -166,8 +169,9 @@ impl Directory {
         }
         let was_up = self.health(node.node_id) == Health::Up;
         let cell = record.map_or(0, |record| record.cell);
-        // A return during a mass failure restarts `--dead-after` for the cell. Otherwise the first node that returns from a
-        // failed zone would get the replicas of the nodes that start a little later.
+        // The planner stops moving replicas in a cell when many of its nodes fail at once: the cell is then "guarded". A node that
+        // returns to such a cell restarts `--dead-after` for all its nodes. Otherwise the first node that returns from a failed
+        // zone would get the replicas of the nodes that start a little later.
         if !was_up && !report.has_failed && self.planner.guarded_cells().contains(&cell) {
             for peer in self.catalog.nodes().filter(|peer| peer.cell == cell) {
                 self.observed
@@ -184,7 +188,7 @@ impl Directory {
             (observed.since, observed.report) = (self.now.led, Some(report));
         }
         if is_working != was_up {
-            // A request that has waited for this report runs before the next tick.
+            // Update the planner now, because a request that has waited for this report runs before the next tick.
             self.update_planner_nodes();
         }
         is_working
@@ -257,7 +261,8 @@ impl Directory {
                     }
                 }
             }
-            // A seat is a machine's fixed number, under which each new disk gets a new node id.
+            // A machine with `--seat` gets a new node id for each new disk. A dead node is superseded once another id of the same
+            // machine is up.
             let is_superseded = self.health(old.node_id) == Health::Dead
                 && (self.unretired_nodes())
                     .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);

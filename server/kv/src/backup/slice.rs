@@ -1,10 +1,8 @@
-//! The two streams of the continuous backup, both in the format of `snapshot`.
+//! Writes a group's data for the continuous backup, in the stream format of `snapshot`.
 //!
-//! A *base* has all changes that a group retains. A *slice* has the complete revisions after a given one. Both have all settings.
-//!
-//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
-//! of a group's state: a sum of the hashes of its rows. A revision's `main` part numbers a write request, and its `sub` part
-//! numbers the changes within that request.
+//! The backup starts with a *base*, a full copy of all changes that the group retains. It continues with *slices*, each of which
+//! has the revisions after a given one. Both kinds of stream also have all of the group's settings (leases, users, roles, the name,
+//! alarms and options). Both are written from a [`Cut`], so the group can keep applying entries meanwhile.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -18,7 +16,7 @@ use crate::settings::Rows;
 use crate::snapshot::{GroupView, Writer};
 use crate::store::Store;
 
-/// Identifies a group's state: the value differs after each change of a key or a setting.
+/// Identifies a group's state by its revision and a checksum of its settings. It differs after each change of a key or a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Version(i64, Sum);
 
@@ -41,7 +39,7 @@ pub enum Streams {
 pub struct Cut {
     /// The group's version.
     pub version: Version,
-    /// The digest's sum over the changes; `None` while a compaction is still removing changes from the index.
+    /// A checksum of the group's changes: the sum of their hashes. It is `None` while a compaction is still removing changes.
     pub digest: Option<u64>,
     state: GroupState,
     settings: Rows,
@@ -70,6 +68,7 @@ impl Cut {
                     .collect::<Vec<_>>(),
             )
         });
+        // A slice is possible if its changes are in memory, or if no compaction has dropped any of them from the store.
         let after = after.filter(|after| recent.is_some() || *after >= group.state.compacted - 1);
         let needs_view = streams == Streams::Both || (after.is_some() && recent.is_none());
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
@@ -99,7 +98,8 @@ impl Cut {
         self.state.compacted
     }
 
-    /// Returns a checksum of the settings that a restore brings back. The renewal of a lease does not change it.
+    /// Returns a checksum of the settings that a restore brings back. The backup compares it with that of its last upload, to
+    /// detect changed settings. The renewal of a lease does not change it.
     pub fn settings_sum(&self) -> u64 {
         let mut sum = Sum::default();
         for (key, value) in &self.settings {
@@ -131,7 +131,8 @@ impl Cut {
         out.end_with(&self.settings)
     }
 
-    /// Whether an earlier digest plus the slice's changes equals this cut's digest. No compaction may lie between the two.
+    /// Whether the digest of an earlier cut plus the slice's changes equals this cut's digest. A match shows that the group's
+    /// history continues the backed-up one. No compaction may lie between the two cuts.
     pub fn follows_digest(&self, earlier: u64) -> io::Result<bool> {
         let mut sum = Sum(earlier);
         self.each_change(|change| {

@@ -1,10 +1,10 @@
 //! Hashes of a group's history, or of a part of it, by which the members of a group are compared.
 //!
-//! The history is read from the store in revision order, while the group keeps applying entries. The index decides which changes
-//! are visible, so compacted rows that one member has not deleted yet do not affect its hash.
+//! The history is read from the store in revision order, while the group keeps applying entries. The store may still have changes
+//! that a compaction has made obsolete, because each member deletes them at its own pace. The hash skips those changes. It finds
+//! them with the group's index, which is the in-memory map from keys to revisions.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
-//! is its in-memory map from keys to revisions, which is loaded on demand.
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use crate::error::{KvError, Refusal, StoreError};
 use crate::rows::Revision;
 use crate::store::View;
 
-/// The approximate bytes of changes that are in memory at a time.
-const STEP_BYTES: usize = 1 << 20;
+/// The approximate size of one batch of changes, in bytes. Only one batch is in memory at a time.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// The result of [`KvMachine::hash`].
 #[derive(Debug, Clone, PartialEq)]
@@ -57,7 +57,7 @@ pub struct HashedPart {
 }
 
 /// A point-in-time view of a group's changes.
-struct Source {
+struct HistoryView {
     view: View,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
@@ -71,6 +71,7 @@ impl KvMachine {
     /// Hashes a group's history up to `revision`, or up to the newest revision for 0. Members with the same keys and the same
     /// compacted revision get the same hash. Reads all values.
     pub fn hash(&self, id: GroupId, revision: i64) -> Result<Hash, KvError> {
+        // The pin keeps the group's index in memory.
         let _pin = self.pin(id);
         loop {
             let (state, header) = self
@@ -135,30 +136,30 @@ impl KvMachine {
         part: Part,
         max_bytes: usize,
     ) -> Result<Option<(u32, i64)>, KvError> {
-        let Some(source) = self.source(id, part)? else {
+        let Some(history) = self.view_history(id, part)? else {
             return Ok(None);
         };
         let first = Revision {
             main: part.first,
             sub: 0,
         };
-        let stored = source.view.changes(first, source.end);
-        let changes = stored.chain(source.unstored.into_iter().map(Ok));
+        let stored = history.view.changes(first, history.end);
+        let changes = stored.chain(history.unstored.into_iter().map(Ok));
         let is_within = |change: &Arc<Change>| change.revision.main <= part.last;
         let mut changes = changes
             .take_while(|read| read.as_ref().map_or(true, is_within))
             .peekable();
         let (mut hasher, mut bytes) = (crc32fast::Hasher::new(), 0_usize);
         loop {
-            let step = next_step(&mut changes)?;
-            let Some(newest) = step.last() else {
+            let batch = next_batch(&mut changes)?;
+            let Some(newest) = batch.last() else {
                 return Ok(Some((hasher.finalize(), part.last)));
             };
             let last = newest.revision.main;
-            bytes = step
+            bytes = batch
                 .iter()
                 .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
-            if !self.hash_visible_changes(id, part, source.instance, &step, &mut hasher)? {
+            if !self.hash_visible_changes(id, part, history.instance, &batch, &mut hasher)? {
                 return Ok(None);
             }
             let continues_revision = |next: &Result<Arc<Change>, _>| {
@@ -171,14 +172,14 @@ impl KvMachine {
     }
 
     /// Takes a view for hashing a part. Returns `None` if the group has not reached its end, or is compacted at another revision.
-    fn source(&self, id: GroupId, part: Part) -> Result<Option<Source>, KvError> {
+    fn view_history(&self, id: GroupId, part: Part) -> Result<Option<HistoryView>, KvError> {
         self.inner.read_with_index(id, |group| {
             let state = group.state;
             let has_part = state.compacted == part.compacted && state.revision >= part.last;
             if !has_part {
                 return Ok(None);
             }
-            Ok(Some(Source {
+            Ok(Some(HistoryView {
                 view: self.inner.store.view(id)?,
                 unstored: (group.recent.unstored())
                     .filter(|change| change.revision.main >= part.first)
@@ -218,16 +219,16 @@ impl KvMachine {
 }
 
 /// Reads the next batch of changes, which is empty at the end.
-fn next_step(
+fn next_batch(
     changes: &mut impl Iterator<Item = Result<Arc<Change>, StoreError>>,
 ) -> Result<Vec<Arc<Change>>, StoreError> {
-    let (mut step, mut bytes) = (Vec::new(), 0);
-    while step.len() < STEP_KEYS
-        && bytes < STEP_BYTES
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < STEP_KEYS
+        && bytes < BATCH_BYTES
         && let Some(change) = changes.next().transpose()?
     {
         bytes += change.bytes();
-        step.push(change);
+        batch.push(change);
     }
-    Ok(step)
+    Ok(batch)
 }

@@ -1,16 +1,15 @@
-//! Evicts the indexes of other groups when an index is loaded, so that reading many idle groups one after another does not fill the
-//! memory.
+//! Limits the memory of indexes. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. Loading
+//! one index evicts others, so that reading many idle groups one after another does not fill the memory.
 //!
-//! | Never evicted | Reason |
+//! | Not evicted by a load | Reason |
 //! |---|---|
 //! | A pinned index | A request is in flight. |
-//! | A busy index, which was needed again just after its unloading | Busy groups would evict each other at each request. |
+//! | A busy index: it was loaded again soon after its last eviction | Busy groups would evict each other at each request. |
 //!
 //! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Busy indexes are
 //! evicted only when the node is out of memory (`footprint.rs`).
 //!
-//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory
-//! state and its locks.
+//! A [`Slot`] holds one group's in-memory state and its locks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +21,7 @@ use super::{Inner, KvMachine, Slot};
 
 /// A group is busy if it is loaded again within this time after its unloading.
 const BUSY_TIME: Duration = Duration::from_secs(1);
-/// The estimated memory per change of an index that is not built yet.
+/// The estimated memory that an index takes for each stored change. It predicts the size of an index before its load.
 const BYTES_PER_CHANGE: u64 = 260;
 
 /// A guard that prevents a group's index from being unloaded. It does not load the index.
@@ -85,6 +84,7 @@ impl Inner {
     /// Whether the indexes would exceed their limit after loading another one with this number of changes.
     pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
         let new_index_bytes = changes.saturating_mul(BYTES_PER_CHANGE);
+        // `others` sums the sizes of all indexes except the largest.
         let (mut others, mut largest) = (0, new_index_bytes);
         for slot in self.slots.read().values() {
             let bytes = slot.index_bytes.load(Ordering::Relaxed) as u64;
@@ -99,7 +99,8 @@ impl Inner {
         self.unload_until(Slot::is_evictable, || !self.exceeds_index_limit(changes));
     }
 
-    /// Unloads candidates, least recently used first, until `fits` returns true. Returns the last result of `fits`.
+    /// Unloads the groups that `is_candidate` selects, least recently used first, until `fits` returns true. Returns the last
+    /// result of `fits`.
     pub(super) fn unload_until(
         &self,
         is_candidate: fn(&Slot) -> bool,
@@ -110,10 +111,12 @@ impl Inner {
         }
         let mut slots = self.all_slots();
         slots.retain(|(_, slot)| is_candidate(slot));
+        // `is_used` marks a use that is newer than `last_used`, so those groups sort last.
         slots.sort_by_cached_key(|(_, slot)| {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
+            // The text is logged if the work fails.
             self.try_background_work(*id, "an index stays in memory", |slot| {
                 slot.update_last_used(Instant::now());
                 // Only a group whose changes are all stored can be unloaded.

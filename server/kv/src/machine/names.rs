@@ -1,8 +1,9 @@
-//! Looks up groups by name, including groups that were not used since the start. Also applies renames and fences.
+//! Looks up groups by name, including groups that were not used since the node started. Also applies renames and fences.
 //!
 //! A name is part of the group's replicated state. This module keeps a copy of all names for routing.
 //!
-//! A *fence* is a log entry after which a group rejects requests for its former name (see `fence.rs`).
+//! A *fence* is a log entry after which a group rejects requests for its former name. It stops a node with stale routes from
+//! writing to a group that was renamed or deleted (see `fence.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -151,7 +152,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Whether the group's fence rejects a request. Internal maintenance is exempt, or the leader would propose it for ever.
+    /// Whether the group's fence rejects a request. Internal maintenance, such as the expiry of a lease, is never rejected: the
+    /// leader would otherwise propose it again for ever.
     pub(super) fn is_fenced_off(&self, request: &Request, payload: &[u8]) -> bool {
         let is_maintenance = matches!(
             request,

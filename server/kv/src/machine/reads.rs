@@ -1,9 +1,9 @@
 //! Reads of a group: key ranges, sizes, and views of its whole state for snapshots and backups.
 //!
-//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A method whose name ends in `_now`
-//! never blocks. A *cut* is a point-in-time view for the continuous backup, which writes a *base* (all changes) or a *slice* (the
-//! newest ones). The *digest* is a checksum of a group's state: a sum of the hashes of its rows. A *sweep* removes the changes that
-//! a compaction has made obsolete from the index of keys.
+//! A range read first finds its keys in the group's *index*, an in-memory map from keys to revisions that is loaded on demand. It
+//! then fetches the values that are not in memory from the on-disk store.
+//!
+//! A method whose name ends in `_now` never blocks. The parameter `needed` is the Raft log index that the group must have applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::read::{Part, Selected};
 use crate::snapshot::GroupView;
 use crate::store::View;
 
-/// The number of keys that a read visits before it releases the group's lock. The apply stage, and with it other groups, may wait
-/// for one step. Tests use a small number, so that they cross step boundaries.
+/// The number of keys that a read visits in one step, after which it releases the group's lock. A step may block the thread that
+/// applies entries, which also serves other groups. Tests use a small number, so that they cross step boundaries.
 pub(super) const STEP_KEYS: usize = if cfg!(test) { 2 } else { 2_000 };
 /// The maximum number of keys that a non-blocking read visits.
 const MAX_NONBLOCKING_KEYS: usize = 1_000;
@@ -39,7 +39,7 @@ pub(super) struct Search {
     /// The keys found so far.
     pub selected: Selected,
     header: ResponseHeader,
-    /// The [`Group::instance`] that is read.
+    /// The [`Group::instance`] that is read. It changes if a snapshot replaces the group's state.
     instance: u64,
 }
 
@@ -102,9 +102,10 @@ impl KvMachine {
         self.range_while(id, needed, credentials, request, &mut |_| true)
     }
 
-    /// Works like [`Self::range_after`]. `should_continue` gets the bytes by which the response grows, and may cancel the read.
-    /// Before any value is read, it gets the size that the index predicts. Afterwards it is called for each key, with the bytes
-    /// beyond that prediction.
+    /// Works like [`Self::range_after`], but lets the caller limit the response's memory.
+    ///
+    /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. Before any value is
+    /// read, it gets the size that the index predicts. Afterwards it is called for each key, with the bytes beyond that prediction.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -162,8 +163,8 @@ impl KvMachine {
         response.ok_or(KvError::Interrupted)
     }
 
-    /// Works like [`Self::range_while`], for a request [in key order](crate::is_in_key_order). Returns about `bytes` of its first
-    /// keys, and a request for the remaining keys at the same revision.
+    /// Works like [`Self::range_while`], for a request [in key order](crate::is_in_key_order). Returns the first keys, up to a size
+    /// of about `bytes`, and a request for the remaining keys at the same revision.
     pub fn range_part(
         &self,
         id: GroupId,
@@ -194,6 +195,7 @@ impl KvMachine {
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
         let slot = self.inner.find(id)?;
+        // Mark the index as recently used, which delays its eviction.
         slot.touch();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
@@ -221,8 +223,8 @@ impl KvMachine {
         }
     }
 
-    /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never
-    /// waits: returns `None` while the group is being changed.
+    /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. A client
+    /// that waits for a lock checks the holder's key with it. Never waits: returns `None` while the group is being changed.
     pub fn key_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone);
         let Some(slot) = slot else {
@@ -244,6 +246,7 @@ impl KvMachine {
             return;
         }
         let bytes = fetched.iter().map(|change| change.bytes()).sum();
+        // The cache's size limit grows with the recent misses.
         (self.inner.scheduler.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
         self.inner.with_loaded(id, |group| {
             if group.instance == instance {
@@ -262,6 +265,7 @@ impl KvMachine {
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
+        // The `false` here and below means that the view does not need the index of keys.
         self.inner.take_view(group, false, view)?
     }
 
@@ -284,8 +288,8 @@ impl KvMachine {
         })
     }
 
-    /// Takes a view for the continuous backup: for a slice of the revisions after `after`, or a base. An idle group stays
-    /// unloaded.
+    /// Takes a [`Cut`], a point-in-time view for the continuous backup. `streams` selects what can be written from it: only the
+    /// revisions after `after` (a slice), or a full copy too. An idle group stays unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.take_view(id, false, |group| {
@@ -294,7 +298,10 @@ impl KvMachine {
         })?
     }
 
-    /// Takes a cut for a slice, and computes its digest even during a sweep. Only that case loads the index of keys.
+    /// Works like [`Self::cut`] for a slice, but always includes the digest (a checksum of the group's changes).
+    ///
+    /// A plain cut has no digest while a compaction is still removing obsolete changes. This method then loads the index of keys,
+    /// and computes the digest that the group will have after the compaction.
     #[doc(hidden)]
     pub fn cut_with_digest(&self, id: GroupId, after: Option<i64>) -> Result<Cut, KvError> {
         let cut = self.cut(id, after, Streams::Slice)?;
@@ -308,7 +315,8 @@ impl KvMachine {
         })?
     }
 
-    /// Returns the version that a cut would have. Never waits: returns `None` while the group is being changed or loaded.
+    /// Returns the group's [`Version`], by which the backup detects that nothing has changed since its last upload. Never waits:
+    /// returns `None` while the group is being changed or loaded.
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
         Some(Version::of(
@@ -322,7 +330,8 @@ impl KvMachine {
             .read_without_index(id, |group| (group.state.revision, group.bytes()))
     }
 
-    /// Returns the newest revision published to watchers, for each group that has applied anything since the start. Never waits.
+    /// Returns the newest revision published to watchers, for each group that has applied an entry since the node started. Never
+    /// waits.
     pub fn revisions_now(&self) -> BTreeMap<GroupId, i64> {
         let slots = self.inner.slots.read();
         let newest = slots
@@ -331,7 +340,7 @@ impl KvMachine {
         newest.filter(|&(_, revision)| revision > 0).collect()
     }
 
-    /// Returns each group's size in bytes, and whether this member has the CORRUPT alarm in it. Never waits.
+    /// Returns each group's id, its size in bytes, and whether etcd's CORRUPT alarm is raised for this replica. Never waits.
     pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots

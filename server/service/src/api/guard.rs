@@ -2,7 +2,7 @@
 //! or copy a group.
 //!
 //! A node runs either as a host of many groups, or as an etcd member with one group. On an etcd member, that group's access rules
-//! also guard the node's own services (`guarding_group`).
+//! also guard the node's own services (`guarding_group`). The [`Gate`] finds a request's group and checks the client's permissions.
 
 use std::time::Duration;
 
@@ -27,9 +27,10 @@ use crate::telemetry::calls::on_end;
 
 /// The size of the largest request that a service accepts.
 const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
-/// The size limit for audited calls that need no operator role. Decoding unknown fields for the audit takes 100 times their size.
+/// The size limit for audited calls that need no operator role. The audit decodes each request, and unknown fields then take 100
+/// times their size in memory.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
-/// How long an audited call of a group's own client keeps its permit.
+/// How long an audited call of a group's root user keeps its permit. The number of permits thus limits the calls per period.
 const AUDITED_PERIOD: Duration = Duration::from_secs(30);
 
 /// Refuses a call to the node's own services that arrived on a group's port.
@@ -42,21 +43,24 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     }
 }
 
-/// Authorizes a call. A method that needs no role on the node needs the group's root user instead. It also takes one of the
-/// group's permits for audited calls, after the client was authorized.
+/// Authorizes a call.
+///
+/// A method that needs no role on the node needs the group's root user instead. Such calls are rate-limited for each group, so
+/// that one group cannot flood the audit log.
 async fn authorize(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
     method: Method,
 ) -> Result<(), Status> {
+    // On an etcd member, the user `root` may change the membership, as in etcd.
     if method.kind == Kind::Membership && gate.mode().is_root_operator() {
-        return gate.admit(head, Need::Root).await.map(drop); // as in etcd
+        return gate.admit(head, Need::Root).await.map(drop);
     }
     if !method.is_etcd_api() {
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
-        // An etcd member without a quorum can still be inspected, recovered, and exported by root.
+        // These calls skip the wait for up-to-date access rules, so they also work on an etcd member without a quorum.
         let is_exempt = |group| {
             role == Role::Read
                 || (method.is_export() && gate.is_certified_root(head))
@@ -70,7 +74,7 @@ async fn authorize(
             if gate.is_opening() {
                 gate.opened().await;
             }
-            gate.backend().catch_up(group).await?; // the role follows from the group's access rules
+            gate.backend().catch_up(group).await?; // the check below must see the group's latest access rules
         }
         return gate.check_role(head.extensions(), role);
     }
@@ -195,6 +199,7 @@ impl Audit {
         Ok(Request::from_parts(head, Body::from(body)))
     }
 
+    /// Sets the call's result. The record is then dropped, which logs it.
     fn end(mut self, code: Code) {
         self.code = code;
     }

@@ -1,4 +1,4 @@
-//! This node's part in a cluster with a directory: a Raft group that holds a record of each node and each group.
+//! Connects this node to the cluster's directory, which is a Raft group that holds a record of each node and each group.
 //!
 //! A node is enrolled once the directory has bound its id to its data directory. It then keeps a copy of all records.
 //!
@@ -10,7 +10,7 @@
 //! The leader sends no commands. It writes records, and a task on each node, the [`steward`], makes the node's replicas agree
 //! with them. An order is a request to the leader, such as an operator's request to create a group.
 //!
-//! This module has the clocks and the calls. The decisions are in [`multiraft_server_cluster::internal`].
+//! This module has the timers and the network calls. The decision logic is in [`multiraft_server_cluster::internal`].
 
 mod adoption;
 mod follow;
@@ -62,8 +62,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The node's client of the directory, which also runs the directory's leader and the steward.
 pub(crate) struct Agent {
     node: NodeParts,
+    /// The connections to other nodes.
     pub links: Links,
-    /// The source of the group ids that must be skipped after a rollback of disks.
+    /// Finds the group ids that were assigned before all disks were reset to older copies. Such ids must not be assigned again.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
@@ -76,7 +77,9 @@ pub(crate) struct Agent {
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
-    /// It holds the id and the time of the last claim, by which an adoption or a recovery reserves this node.
+    ///
+    /// Enrolling several nodes together, or recovering the directory, first reserves each node. The value is the id and the time
+    /// of the last such reservation.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
@@ -118,14 +121,18 @@ impl Agent {
 
     /// Spawns the agent's tasks. The tasks that need the directory start once the node is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+        // These two tasks save the copy of the records to a file, and export stopped replicas before they are discarded.
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
         tasks.spawn_boxed(Arc::clone(self).export_kept());
         let agent = Arc::clone(self);
         tasks.spawn_boxed(async move {
             agent.join().await;
             agent.until(|| agent.is_enrolled()).await;
+            // Tell the engine that the directory now manages its replicas.
             agent.records().supervise(agent.node.host.supervision());
             let mut tasks = JoinSet::new();
+            // In order, these tasks delete old exports, keep the copy of the records current, send the outbox to the leader, act
+            // as the leader when elected, and make the replicas match the records.
             tasks.spawn_boxed(Arc::clone(&agent).expire_exports());
             tasks.spawn_boxed(Arc::clone(&agent).follow());
             tasks.spawn_boxed(Arc::clone(&agent).send_updates());
@@ -166,13 +173,15 @@ impl Agent {
         }
     }
 
-    /// Applies records to the local copy of an enrolled node, unless they contradict it, as after a rollback of disks.
+    /// Applies a peer's records to the local copy. Records that contradict the copy are refused. They occur after disks were reset
+    /// to older copies.
     fn apply_records(&self, records: Records) {
         if self.records().read().contradicts(&records) {
             return self.log_two_histories();
         }
         let has_nodes = !records.nodes.is_empty();
         if self.records().apply(records) && has_nodes {
+            // The transport accepts only enrolled peers, so it needs the new list of nodes.
             self.records().admit_peers(&self.node.transport);
         }
     }
@@ -219,6 +228,7 @@ impl Agent {
                 submitted => break submitted?,
             }
         };
+        // A position is the version of the records. The local copy must reach the one that has the order's changes.
         let result_position = outcome.changed.as_ref().and_then(|changed| changed.cluster);
         let result_position = position(&result_position.unwrap_or_default());
         let has_result = || {

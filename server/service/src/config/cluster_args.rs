@@ -1,4 +1,7 @@
-//! The flags of `serve` for joining a cluster with a directory, and for scrubbing the store.
+//! The flags of `serve` for joining a cluster, and for the periodic check ("scrub") of the store's files.
+//!
+//! The help texts mention the cluster's *directory*. It is the Raft group that stores a record of each node and each group, and is
+//! unrelated to a node's data directory. A node with a record is *enrolled*. The directory's *planner* places the replicas.
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use super::RAFT_PORT;
 use super::args::heading;
 use super::values::parse_period;
 
-/// The maximum length of a zone's name. It equals that of a label in Kubernetes.
+/// The maximum length of a zone's name. Kubernetes has the same limit for the value of a label.
 const MAX_ZONE_BYTES: usize = 63;
 
 #[derive(Debug, Clone, Args)]

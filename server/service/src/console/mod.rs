@@ -1,13 +1,15 @@
-//! The console's backend: it gathers reports from all nodes, and diagnoses the cluster's problems.
+//! The backend of the web console and of `multiraft top`: it gathers reports from all nodes, and diagnoses the cluster's problems.
 //!
 //! ```text
-//! page ─ JSON ─▶ http ─▶ the node's gRPC services, behind their roles and audit ◀─ `multiraft top`
-//!                        Console ─▶ this node's report, and by the Raft port those of its peers ─▶ merge ─▶ diagnosis
+//! web page ─ JSON over HTTP ─┐                ┌─ this node's report ──────────────────┐
+//!                            ├─▶ Console ─────┤                                       ├─▶ merge ─▶ diagnosis
+//! `multiraft top` ─ gRPC ────┘                └─ the peers' reports, by the Raft port ┘
 //! ```
+//! Both kinds of client pass through the node's gRPC services, which check their roles and audit their calls.
 //! Reports are gathered only on demand. Any number of viewers causes at most one round of reports a second.
 //!
-//! The directory is the group that holds a record of each node and each group. A node with a record is enrolled, and the record's
-//! "wish" is the state that the operator has requested for it. In a report, `silence` is the reason why a node does not respond.
+//! A cluster may have a directory: a group that stores a record of each group and of each enrolled (registered) node. The console
+//! then also uses those records. A node that does not respond is *silent*, and its field `silence` has the reason.
 
 mod diagnosis;
 mod directory;
@@ -53,13 +55,14 @@ use crate::groups::NodeParts;
 
 /// How long an overview is cached.
 const CACHE_TIME: Duration = Duration::from_secs(1);
-/// How long conflicts are cached. Finding them takes the membership and the name of every replica.
+/// How long conflicts (diverged histories and duplicate names) are cached. The search is expensive, because it needs the membership
+/// and the name of every replica.
 const CONFLICTS_CACHE_TIME: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a retired node may take for a report. Most retired nodes no longer exist.
 const RETIRED_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum number of nodes that are asked, however many their peers list. Enrolled nodes are always asked.
+/// The limit for the number of nodes that are asked, if they are known only from their peers. Enrolled nodes are always asked.
 const MAX_NODES: usize = 256;
 
 /// Gathers and merges the nodes' reports.
@@ -105,7 +108,7 @@ impl Console {
         self.reporter.node()
     }
 
-    /// Samples the node's rates, until the future is dropped.
+    /// Samples the node's counters periodically for its history of rates, until the future is dropped.
     pub async fn keep_history(self: Arc<Self>) {
         self.reporter.history.keep(self.node()).await;
     }
@@ -119,8 +122,10 @@ impl Console {
         self.current_view().await.tenants.json.clone()
     }
 
-    /// Returns the restore points of a group's tenant, the newest first, as JSON for `page/backup.js`.
+    /// Returns the times and revisions to which a group can be restored from its backup, the newest first, as JSON for
+    /// `page/backup.js`.
     pub async fn restore_points(&self, group: u32) -> Result<Bytes, Status> {
+        // The shipper uploads the continuous backup. It exists only on a node that has a bucket.
         let shipper = self.reporter.operations.shipper.as_ref();
         let shipper =
             shipper.ok_or_else(|| Status::failed_precondition("this node has no bucket"))?;
@@ -150,7 +155,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             Status::not_found(format!("no node that answers has the group {named}"))
         })?;
         if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
-            replicas = self.replicas(nodes, id.to_string()).await; // a replica without data knows no name
+            // Ask again by id, because a replica that has no data yet does not know its group's name.
+            replicas = self.replicas(nodes, id.to_string()).await;
         }
         for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
             replica.watches.clear();
@@ -246,6 +252,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             let Some(Ok((id, address, response))) = requests.join_next().await else {
                 return reports;
             };
+            // A silent node keeps the description and the groups of its previous report.
             let mut report = response.unwrap_or_else(|silence| {
                 let last = previous_reports.get(&id).cloned().unwrap_or_default();
                 let node = Some(Node {
@@ -304,6 +311,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         let mut cached = self.cached.lock().await;
         if cached.at.is_none_or(|at| at.elapsed() >= CACHE_TIME) {
             let mut directory = Directory::copy(self.node());
+            // The survey is the cluster's state as the directory's leader sees it.
             let (reports, survey) = tokio::join!(
                 self.gather_reports(&cached.reports, directory.as_ref()),
                 self.reporter.operations.agent.survey()
@@ -342,7 +350,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 
     /// Returns the conflicts among the nodes that respond. A node of an older version does not know the request.
     ///
-    /// The names in a directory's records take precedence over those in the logs, and its survey has their conflicts.
+    /// With a directory, only diverged histories of existing groups are returned. The directory assigns the names, and reports
+    /// their conflicts itself.
     async fn conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
         let responding = nodes.iter().filter(|node| node.silence.is_empty());
         let requests = responding.map(|node| {
@@ -362,7 +371,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         conflicts
     }
 
-    /// Returns a problem for each retired node that responds and still has replicas.
+    /// Returns a problem for each retired node (one that was removed from the cluster) that responds and still has replicas.
     /// An address that another node has taken over is not dialled.
     async fn running_retired(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
@@ -433,6 +442,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     node_id: nodes[index].node_id,
                     ..replica
                 })),
+                // The node has responded to the last overview, so it is taken to be busy but still connected.
                 Err(silence) => (nodes[index].silence, nodes[index].is_connected) = (silence, true),
             }
         }

@@ -1,4 +1,4 @@
-//! The table of tenants: the name, size, limits, load and nodes of each group.
+//! The console's table of tenants. It has one row for each group, with its name, size, limits, load and nodes.
 //!
 //! Each node reports figures that it has in memory, so no group is woken or loaded.
 
@@ -22,12 +22,14 @@ const CACHE_TIME_PER_ROW: Duration = Duration::from_millis(1);
 /// Returns the usage of this node's replicas.
 pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     let (backend, machine) = (node.gate.backend(), node.host.machine());
+    // Without a limit, `busiest` lists the load of all groups.
     let loads = node.gate.tenants().busiest(usize::MAX).into_iter();
     let loads: HashMap<_, _> = loads
         .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
         .collect();
     let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
         let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
+        // The name is reported only for a group without a record in the cluster's metadata. `Table::merge` prefers the record.
         let is_recorded = backend.catalog().group(group.0).is_some();
         ReplicaUsage {
             group: group.0,
@@ -40,7 +42,7 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
             rate,
             rate_limit: backend.group_rate(group),
             is_throttled,
-            // The age in seconds of the oldest write that is not backed up yet.
+            // The age in seconds of the oldest write that the backup uploader (`shipper`) has not uploaded yet.
             backup_lag: shipper
                 .as_ref()
                 .and_then(|shipper| Some(shipper.lag(group)?.as_secs())),
@@ -58,6 +60,7 @@ struct Row {
     nodes: Vec<u32>,
     /// The bytes, quota and rate limit of the largest replica. `None`: no node has reported them.
     largest: Option<(u64, u64, u32)>,
+    /// The load in rate-limit units per second, summed over the replicas.
     rate: f64,
     is_throttled: bool,
     is_full: bool,
@@ -156,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_become_one_row_and_a_full_group_is_an_outage() {
+    fn replicas_merge_into_one_row_and_a_group_at_its_quota_is_an_outage() {
         let report = |node_id, groups: &[_]| {
             let node = Some(Node {
                 node_id,
@@ -185,6 +188,7 @@ mod tests {
         let reports = [(1, 7), (2, 7), (3, 8)]
             .map(|(node, group)| report(node, &[(group, Health::Quota)]))
             .into();
+        // A node of an older version does not know the request for usage, and responds with a `Report` that has an error.
         let of_older_version = Report {
             error: "unknown".to_owned(),
             ..Report::default()
@@ -207,6 +211,7 @@ mod tests {
             .collect();
         let want = [
             (
+                // `NoLeader` is the severity of any group that accepts no writes.
                 Health::NoLeader,
                 "Group orders (id 7) has reached its quota",
             ),

@@ -31,7 +31,7 @@ pub(super) type Accepted = (TcpStream, SocketAddr);
 pub(crate) struct Protocols {
     /// Whether etcd's JSON gateway is disabled on the address.
     pub lacks_gateway: bool,
-    /// Whether the address serves neither gRPC nor the console's calls.
+    /// Whether the address serves only web pages and the JSON gateway, and neither gRPC nor the web console's API calls.
     pub is_http_only: bool,
 }
 
@@ -92,6 +92,7 @@ impl ListenOptions {
 /// A handle that feeds the connections of additional listen addresses into a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
 pub(crate) struct ExtraListeners(
+    /// The channel to the main listener.
     pub(super) mpsc::Sender<(Accepted, ListenOptions)>,
     /// The budget of connection slots. Each listener takes one for its own file descriptor.
     pub(super) Arc<Budget<IpAddr>>,
@@ -100,6 +101,7 @@ pub(crate) struct ExtraListeners(
 impl ExtraListeners {
     /// Accepts connections on `listener` until this future or the main listener is dropped.
     pub async fn accept(self, listener: impl Into<Bound>, mut options: ListenOptions) {
+        // This slot belongs to no client, so it is counted under the unspecified address.
         let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
         options.serving_signal = Some(serving.subscribe());

@@ -1,4 +1,4 @@
-//! Registers the metrics that the node's log, transport, engine and admission control keep themselves.
+//! Collects the metrics of the node's log, transport, engine and admission control in one Prometheus registry.
 
 use std::fmt;
 
@@ -53,6 +53,7 @@ pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn
         node.transport.heartbeats_per_frame(),
     );
     node.host.metrics().register(prefixed);
+    // The queue for the process's diagnostic output, which is unrelated to the Raft log.
     if let Some(queue) = LogQueue::of_process() {
         queue.register(prefixed);
     }

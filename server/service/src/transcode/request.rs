@@ -11,8 +11,8 @@ use crate::methods::PREFIX_BYTES;
 
 /// The maximum nesting depth of objects and lists. A nested transaction takes three levels.
 const MAX_DEPTH: usize = 100;
-/// The maximum number of objects, lists and commas in one request. Each may take a hundred bytes while it is parsed.
-const MAX_PARTS: usize = 64 << 10;
+/// The maximum number of objects, lists and commas in one request. The parser may allocate a hundred bytes for each.
+const MAX_VALUES: usize = 64 << 10;
 
 /// An incremental decoder for the JSON requests of one call.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ struct Scan {
     bytes: usize,
     depth: usize,
     /// The number of objects, lists and commas so far.
-    parts: usize,
+    values: usize,
     is_in_string: bool,
     /// Whether the previous byte was a backslash that escapes the next one.
     is_escaped: bool,
@@ -40,7 +40,7 @@ impl Requests {
     pub fn new(input: MessageDescriptor, message_bytes: usize) -> Self {
         Self {
             input,
-            max_bytes: message_bytes + message_bytes / 3, // base64
+            max_bytes: message_bytes + message_bytes / 3, // base64 makes binary fields a third longer
             buffer: BytesMut::new(),
             scan: Scan::default(),
         }
@@ -115,8 +115,8 @@ impl Scan {
             }
             match byte {
                 b'"' => self.is_in_string = true,
-                b'{' | b'[' => (self.depth, self.parts) = (self.depth + 1, self.parts + 1),
-                b',' => self.parts += 1,
+                b'{' | b'[' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
+                b',' => self.values += 1,
                 b'}' | b']' if self.depth == 1 => return Ok(true),
                 b'}' | b']' => self.depth -= 1,
                 // Other bytes do not affect the structure.
@@ -127,8 +127,8 @@ impl Scan {
                     "it is nested more than {MAX_DEPTH} levels deep"
                 )));
             }
-            if self.parts > MAX_PARTS {
-                return Err(invalid(&format!("it has more than {MAX_PARTS} values")));
+            if self.values > MAX_VALUES {
+                return Err(invalid(&format!("it has more than {MAX_VALUES} values")));
             }
         }
         Ok(false)

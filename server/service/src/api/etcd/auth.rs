@@ -2,9 +2,7 @@
 //!
 //! The state machine holds the rules ([`multiraft_kv::auth`]). This service hashes each password before it is proposed.
 //!
-//! The [`Gate`] is the path to a group's log and state. Its `barrier` waits until a read is linearizable, its `ask` methods query
-//! the state machine on a blocking thread, and `sign_for` fills in a response header. Its `answers` are the memory budget for
-//! responses.
+//! The service reaches groups through the [`Gate`], which routes each request to its group and enforces the limits.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
@@ -45,7 +43,8 @@ impl<B: Backend> AuthService<B> {
         Self { gate }
     }
 
-    /// Runs `work`, which hashes one password. The work keeps its permits until it ends, even if the client disconnects.
+    /// Runs `work`, which hashes one password, on a blocking thread. Hashing is expensive, so both the group and the node limit it.
+    /// The work keeps its permits until it ends, even if the client disconnects.
     async fn run_hashing<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -53,8 +52,10 @@ impl<B: Backend> AuthService<B> {
     ) -> Result<T, Status> {
         let limit = &self.gate.admission.password_hashes;
         let group_permit = limit.group.take(group).await;
-        self.gate.tenant(group).bucket.wait(Lane::Passwords).await; // before the node's shared permit
+        // Wait for the group's rate limit first, so that a throttled group holds none of the permits that all groups share.
+        self.gate.tenant(group).bucket.wait(Lane::Passwords).await;
         let node_permit = limit.node.take(()).await;
+        // `ask_in` runs the closure on a blocking thread, and charges its time to the group's rate limit for passwords.
         let hashing =
             self.gate
                 .ask_in(group_permit, Some(Lane::Passwords), group, move |machine| {
@@ -71,6 +72,7 @@ impl<B: Backend> AuthService<B> {
         password: String,
     ) -> Result<String, Status> {
         let (group, credentials) = self.gate.sender(request)?;
+        // A read barrier makes the permission check see the latest rules. `false` selects a linearizable read.
         self.gate.barrier(group, false).await?;
         self.gate.check(group, &credentials, Need::Root).await?;
         // `member` is set if the node runs as an etcd member, which can configure the hash cost. Zero selects the default cost.
@@ -91,6 +93,7 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
     ) -> Reply<A> {
+        // `enter` returns a gate for this call, whose requests fail if the group loses the name that the client has used.
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let change = Some(change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
@@ -99,7 +102,7 @@ impl<B: Backend> AuthService<B> {
         ))
     }
 
-    /// Runs a linearizable query on the access rules.
+    /// Runs a linearizable query on the access rules. Returns the group, the response header and the query's result.
     async fn query<T: Send + 'static, A: Send + 'static>(
         &self,
         request: Request<T>,
@@ -115,6 +118,7 @@ impl<B: Backend> AuthService<B> {
         });
         let (header, value) = result.await?;
         let mut header = Some(header);
+        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut header);
         Ok((group, header, value))
     }
@@ -156,6 +160,7 @@ impl<B: Backend> Auth for AuthService<B> {
         let read_index = self.gate.for_call(&request)?.barrier(group, false).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
+            // This node does not accept passwords. The error depends on whether the group has authentication enabled.
             // After `NotEnabled`, a client continues without a token.
             let rules = self.gate.ask(group, move |machine| {
                 machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
@@ -170,7 +175,7 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             return Err(refused(Refusal::Auth(refusal)));
         }
-        // A group that was restored from a snapshot has no key for signing tokens yet.
+        // A group that was restored from an etcd snapshot has a blank key for signing tokens. It first needs a random one.
         if self.gate.mode().member().is_some() {
             self.gate.replace_blank_key(read_index).await?;
         }
@@ -206,6 +211,7 @@ impl<B: Backend> Auth for AuthService<B> {
             rules.user_roles(caller, &request.name)
         });
         let (group, header, roles) = roles.await?;
+        // `answers` is the memory budget for responses. It applies to each response whose size has no fixed limit.
         self.gate
             .answers()
             .reply(group, AuthUserGetResponse { header, roles })
@@ -314,8 +320,9 @@ mod tests {
     use crate::groups::testing::{GROUPS, GroupOfOne, is_in_debt};
 
     #[tokio::test]
-    async fn wrong_passwords_hold_up_only_other_passwords() {
+    async fn hashing_is_charged_only_to_the_rate_limit_for_passwords() {
         let backend = GroupOfOne::new();
+        // The lowest rate limit: one slow hash exhausts it.
         *backend.rate.lock().unwrap() = 1;
         let service = AuthService::new(Gate::new(backend));
         let hashed = service.run_hashing(GROUPS[0], |_| {
@@ -324,6 +331,7 @@ mod tests {
         });
         hashed.await.unwrap();
         let tenant = service.gate.tenant(GROUPS[0]);
+        // A lane is a class of work with its own rate limit. A lane in debt makes its next request wait.
         assert!(is_in_debt(&tenant, Lane::Passwords));
         assert!(!is_in_debt(&tenant, Lane::Background));
     }

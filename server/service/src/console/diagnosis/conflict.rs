@@ -1,6 +1,7 @@
 //! Diagnoses conflicts: replicas of one group with different histories, and groups that share a name.
 //!
-//! Two replicas have different histories if their logs do not come from the same group, although they have the same group id.
+//! Two replicas have different histories if they have the same group id but their logs have diverged or have different origins.
+//! This happens, for example, if the group was created twice.
 
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
@@ -26,7 +27,8 @@ pub fn add_conflicts<'a>(
     problems.splice(index..index, described);
 }
 
-/// Returns the conflicts and rollbacks that a node has detected in its own data.
+/// Returns the problems that a node has detected in its own data: a conflict with another history, or a rollback, in which its
+/// volume was replaced by an older copy.
 pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     let id = node.node_id;
     let new_problem = |state: &str, cause: String, advice: &str| {
@@ -37,6 +39,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
         )
     };
     let mut problems = Vec::new();
+    // The records are the node's copy of the directory, which is the cluster's metadata group.
     if node.has_conflicting_records {
         problems.push(new_problem(
             "is in conflict with another history of the directory",
@@ -44,6 +47,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
             "Start each node on its latest volume. Otherwise export the groups that you need from one side, and replace that side's nodes.",
         ));
     }
+    // A `Withdrawal` is the reason why a replica has stopped taking part in its group. It supplies the cause and the remedy.
     for (count, state, reason) in [
         (
             node.conflicting_replicas,

@@ -1,4 +1,4 @@
-//! Diagnoses a node whose indexes approach its memory limit.
+//! Diagnoses a node that is running out of memory for its indexes. Each group's index is an in-memory map of its keys.
 
 use multiraft_proto::console::{Health, Node, Problem};
 
@@ -7,13 +7,14 @@ use super::{about, label, problem, remedy};
 /// Returns a problem if the node reports a memory shortage. The [`Health`] value only gives its severity.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let shortage = node.memory_shortage.as_ref()?;
+    // `stopped_groups` counts the groups that may no longer grow.
     let (health, state, effect) = match shortage.stopped_groups {
         0 => (
             Health::Quota,
             "is running out of memory",
             "The groups with the largest indexes will stop growing.".to_owned(),
         ),
-        // This is as severe as a group at its quota.
+        // `NoLeader` is the severity of a group that accepts no writes.
         count => (
             Health::NoLeader,
             "has no memory for more keys",
@@ -25,6 +26,7 @@ pub(super) fn of_node(node: &Node) -> Option<Problem> {
         health,
         format!("Node {} {state}", node.node_id),
         format!("{effect} {largest} has the largest index."),
+        // The second argument of `remedy` is a command to run. These remedies have none.
         vec![
             remedy("Delete keys of that group, and compact its history.", ""),
             remedy(

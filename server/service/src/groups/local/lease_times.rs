@@ -1,8 +1,8 @@
 //! Gets the remaining time of a lease from the clock of its group's leader.
 //!
 //! A follower cannot know that time: it may have applied the last renewal late, or restarted since. It therefore asks the leader.
-//! Each inquiry (a request on the Raft port) opens a connection, so the requests for one node are sent in batches, at a limited
-//! rate.
+//! Each inquiry (a call to a peer's Raft port) opens a connection. The lease requests for one node therefore share inquiries,
+//! which are sent at a limited rate.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,7 +20,7 @@ use super::peers::inquire;
 use crate::error::BackendError;
 use crate::groups::Backend;
 
-/// The maximum number of requests in one inquiry, which holds 4 KiB.
+/// The maximum number of requests in one inquiry. An inquiry is limited to 4 KiB.
 const MAX_BATCH_REQUESTS: usize = 100;
 /// The pause between two inquiries to one node.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
@@ -78,7 +78,7 @@ impl Batches {
 }
 
 impl HostBackend {
-    /// See [`Backend::lease_remaining`].
+    /// Implements [`Backend::lease_remaining`]: asks the leader about lease `id` until it responds or the request times out.
     pub(super) async fn remaining_at_leader(
         &self,
         group: GroupId,
@@ -87,6 +87,7 @@ impl HostBackend {
     ) -> Result<Duration, BackendError> {
         let polling = async {
             loop {
+                // Fail if this node no longer has a readable replica of the group.
                 self.check_local(group)?;
                 if let Some(remaining) = self.ask_leader(group, needed, id).await {
                     return Ok(remaining);
@@ -115,8 +116,8 @@ impl HostBackend {
             sender.send(None).ok();
         }
         let Some(response) = response.await.ok()? else {
-            // The leader's version does not know the request. Such a leader never pauses a lease's clock, so the local estimate
-            // without pauses applies.
+            // The leader runs an older version that does not know the request. Such a leader never pauses the countdown of a
+            // lease, so this replica's estimate must not include pauses either.
             let time = self.machine().lease_time_now(group, needed, id)?;
             return Some(time.remaining_without_pauses);
         };
@@ -132,7 +133,7 @@ impl HostBackend {
         (leads && self.events.term(group) == Some(time.term)).then_some(time.remaining)
     }
 
-    /// Serves a peer's request. Only a member of the group is told the time.
+    /// Serves a peer's request. The response has the time only if the peer is a member of the group.
     pub(super) fn respond_to_lease(&self, from: NodeId, request: &LeaseRequest) -> LeaseResponse {
         let (group, needed) = (GroupId(request.group), Index(request.needed));
         let remaining = self.remaining_as_leader(group, needed, request.id);

@@ -1,14 +1,13 @@
-//! One task for each watched group: it matches changed keys against the watched ranges, and wakes only the sessions with a match.
+//! Wakes watchers when their keys change. Each watched group has one dispatcher task.
 //!
-//! The dispatcher holds no events. It reports the revision of a watcher's first match, and the session reads on from there. A
-//! client that does not read thus costs the dispatcher nothing.
+//! A session, which serves one client's watch stream, registers a [`Wait`] for each watcher that needs its next event. The
+//! dispatcher matches changed keys against the ranges of these waits. At the first match, it puts the wait and the revision into
+//! the session's inbox. The session then reads the events itself, so a client that does not read costs the dispatcher nothing.
 //!
-//! The dispatcher's position is the last revision that it has matched.
+//! The dispatcher's position is the last revision that it has matched. A wait that starts at or before the position is *unsynced*,
+//! as in etcd, and is served by a separate scan of the history.
 //!
 //! Invariant: a watcher in [`State::current`] has no matching change from its own revision up to the position.
-//!
-//! A session serves one client's watch stream. A wait is a watcher's registration for its next match. When a wait ends, it is put
-//! into its session's inbox.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -47,7 +46,8 @@ pub(super) struct Dispatcher {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The last revision that was matched. It changes under the lock of `state`, and is sent again for each change of the group.
+    /// The last revision that was matched. It changes under the lock of `state`. Each change of the group notifies the receivers,
+    /// even if the revision stays the same.
     position: watch::Sender<i64>,
     /// Notified when a wait is added to `State::unsynced`.
     has_unsynced: Notify,
@@ -65,7 +65,7 @@ struct State {
     serial: u64,
 }
 
-/// The keys changed by consecutive whole revisions, in the order of their changes. `next` is the first revision after those.
+/// The changed keys of consecutive whole revisions, each with its revision, in order. `next` is the first revision after those.
 struct ChangedKeys {
     changed: Vec<(i64, Bytes)>,
     next: i64,
@@ -79,11 +79,12 @@ impl Dispatchers {
         if let Some(existing) = existing.filter(|existing| !existing.shared.closed.initialized()) {
             return existing;
         }
+        // Remove the entries of ended dispatchers before the map has to grow.
         if dispatchers.len() == dispatchers.capacity() {
             dispatchers.retain(|_, dispatcher| dispatcher.strong_count() > 0);
         }
         let shared = Arc::<Shared>::default();
-        // Notifies of each new revision of the group.
+        // This channel announces each new revision of the group.
         let revisions = gate.backend().machine().news(group);
         let task = tokio::spawn(Arc::clone(&shared).run(gate.clone(), group, revisions));
         let new = Arc::new(Dispatcher {
@@ -212,6 +213,7 @@ impl Shared {
             let newest = *revisions.borrow_and_update();
             while !self.skip_to(newest) {
                 let from = *self.position.borrow() + 1;
+                // Every waiting watcher is past the position, so changes that are still in memory may be used even if compacted.
                 let keys = reader.read(from, false).await;
                 if !self.dispatch(keys, from, newest) {
                     break;
@@ -228,7 +230,7 @@ impl Shared {
         let mut state = self.state.lock();
         let position = *self.position.borrow();
         let Some(ChangedKeys { changed, next }) = keys else {
-            // The read failed. Each session runs into the compaction or the error itself, and reports it.
+            // The read failed. Each woken session then gets the same error from its own read, and reports it to its client.
             state.current.wake_all(position + 1);
             self.advance(newest);
             return false;
@@ -262,6 +264,7 @@ impl Shared {
                         .scan(from, &keys.changed, keys.next, position);
                 reader.charge(Cost::of_waking(waits)).await;
             } else {
+                // The history is unreadable at `from`. The woken sessions get the error from their own reads.
                 self.state.lock().unsynced.wake_at(from);
             }
             tokio::task::yield_now().await;
@@ -269,7 +272,7 @@ impl Shared {
     }
 }
 
-/// Reads changed keys, and charges the work to their group.
+/// Reads changed keys, and charges the work to the group's rate limit.
 struct Reader<'a, B> {
     gate: &'a Gate<B>,
     group: GroupId,
@@ -297,6 +300,7 @@ impl<B: Backend> Reader<'_, B> {
                 next: recent.next,
             }
         } else {
+            // The changes are not in memory, so read them from the store on a blocking thread.
             let read = gate.ask_on(Lane::Watches, group, move |machine| {
                 let mut changed = Vec::new();
                 // Only the keys are needed, so return false to skip each value.
