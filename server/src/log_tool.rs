@@ -136,7 +136,7 @@ fn verify_report_text(report: &VerifyReport) -> String {
     for problem in &report.problems {
         lines.push(format!("damaged: {}", problem_text(problem)));
     }
-    // An earlier repair has dealt with this damage, so no live data depends on it.
+    // `log repair` has already abandoned these damaged parts, so no live data depends on them.
     for problem in &report.given_up {
         lines.push(format!("given up by a repair: {}", problem_text(problem)));
     }
@@ -217,6 +217,7 @@ fn tables(report: &Report) -> String {
                 .chain([oldest, term_ranges.join(", ")]),
         );
     }
+    // `fitted` hides the named columns if the terminal is too narrow.
     let segments = fitted(segments, &["BATCHES", "USED"]);
     let groups = fitted(groups, &["OLDEST SEGMENT", "VOTE", "LIVE"]);
     format!("{segments}\n\n{groups}")

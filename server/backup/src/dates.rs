@@ -1,8 +1,9 @@
-//! Detects wrong clocks by comparing the two timestamps of an object: its writer's and the bucket's. This module has no I/O.
+//! Detects wrong clocks in a backup, so that a restore to a given time does not silently get data from another time.
+//!
+//! A group's leader uploads objects (snapshots and slices of changes) to a bucket. Each object has two timestamps: `stamp` from its
+//! writer's clock, and `stored` from the bucket's. This module compares them, and has no I/O.
 //!
 //! The bucket's timestamp alone never overrides the writer's, because copying a bucket gives all objects the time of that copy.
-//!
-//! In this file, `stamp` is the writer's timestamp and `stored` is the bucket's. A *mark* records when a group reached a revision.
 
 use std::time::Duration;
 
@@ -61,8 +62,8 @@ impl<N: Stamped> Listed<N> {
 /// Returns, for each object, a time by which its content was complete. This is normally the writer's timestamp. The bucket's
 /// timestamp is used instead if the writer's is earlier than both the bucket's and that of a preceding object.
 ///
-/// Otherwise: 1. a leader's clock is two hours behind; 2. its upload counts as the last one before each time of those hours;
-/// 3. a restore to such a time gets later data.
+/// Otherwise: 1. a leader's clock is two hours behind; 2. its upload appears to be two hours older than it is; 3. a restore to a
+/// time within those hours selects that upload, and gets later data.
 pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     let mut latest = Time::default();
     let end = |object: &Listed<N>| {
@@ -75,7 +76,7 @@ pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
 }
 
 /// Removes the marks whose times are out of order: before an earlier mark, before `previous_object`, or after `end`. Returns
-/// whether it removed any.
+/// whether it removed any. A mark records when the group reached a revision.
 pub(crate) fn keep_ordered(
     marks: &mut Vec<Mark>,
     previous_object: Option<&Listed>,
@@ -97,20 +98,20 @@ pub(crate) fn keep_ordered(
     is_disordered
 }
 
-/// Returns a warning if the two clocks disagree on which objects existed at `time`. The bucket's timestamps say nothing about
-/// times before `first_upload`.
+/// Returns a warning if the two clocks disagree on which objects existed at `time`. The bucket's timestamps are ignored for times
+/// before `first_upload`, because the bucket may be a later copy.
 pub(crate) fn clock_warning<N: Stamped>(
     history: &[Listed<N>],
     time: Time,
     first_upload: Time,
 ) -> Option<String> {
     let ends = ends(history);
-    let next = ends
+    let first_incomplete = ends
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    // A bucket on its writer's own disk shares the wrong clock, so only the order of the objects reveals the error.
-    if let Some((last, earlier)) = history[..next].split_last()
+    // A bucket on its writer's own disk has the same wrong clock, so only the order of the objects reveals the error.
+    if let Some((last, earlier)) = history[..first_incomplete].split_last()
         && let Some(latest) = earlier.iter().map(Listed::capped).max()
         && latest > time
         && latest.minus(TOLERANCE) > last.name.stamp()
@@ -120,9 +121,10 @@ pub(crate) fn clock_warning<N: Stamped>(
             "{WRONG_CLOCK}: an upload of {stamp} follows one of {latest}"
         ));
     }
+    // An object is suspect if it was backdated to before `time`, or if a skew of its timestamps affects the choice.
     let clocks_disagree = |(at, object): &(usize, &Listed<N>)| {
         let has_ended = object.name.stamp() <= time;
-        let affects_choice = *at == next || has_ended != (object.stored <= time);
+        let affects_choice = *at == first_incomplete || has_ended != (object.stored <= time);
         (has_ended && ends[*at] > time)
             || (affects_choice && object.is_skewed() && first_upload <= time)
     };

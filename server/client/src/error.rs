@@ -1,4 +1,4 @@
-//! Failures of calls and procedures.
+//! Failures of calls and procedures. A call is one gRPC request, and a procedure is an operation that takes several calls.
 
 use std::time::Duration;
 
@@ -59,14 +59,14 @@ impl Error {
         }
     }
 
-    /// Whether a node has refused a call of the Directory service because it is not enrolled in a cluster's directory, or runs a
-    /// release without that service.
+    /// Whether a node has refused a call to the directory, the Raft group that stores the cluster's metadata. The node either is
+    /// not enrolled (registered) there, or runs a release without that service.
     pub fn is_without_directory(&self) -> bool {
         matches!(self, Self::Status { status, .. }
             if status.code() == Code::Unimplemented || status.metadata().contains_key(NOT_ENROLLED))
     }
 
-    /// Whether the failure may be due to the node rather than to the request or the credentials.
+    /// Whether the failure may be due to the node rather than to the request or the credentials. Another node may then succeed.
     pub fn is_node_specific(&self) -> bool {
         match self {
             Self::Timeout { .. } => true,
@@ -95,10 +95,12 @@ pub enum Warning {
     /// An endpoint was skipped after a failure. This is reported only if no other endpoint has succeeded.
     #[error(transparent)]
     Skipped(Error),
+    // The uniqueness of a group's name, or of its port, could not be checked at one node.
     #[error("node {node} does not answer: a group that it alone has may be called {name} too")]
     NameUnchecked { node: u32, name: String },
     #[error("node {node} does not answer: a group that it alone has may have port {port} too")]
     PortUnchecked { node: u32, port: u16 },
+    // A node cannot listen on a group's dedicated port.
     #[error(
         "{cause}; it keeps trying, and nodes that share an address need `serve --group-port-offset`"
     )]
@@ -108,6 +110,7 @@ pub enum Warning {
     /// The status request to a node has failed.
     #[error("warning: {0}; its replicas are not shown")]
     NodeUnasked(Error),
+    // Adoption enrols a running node in the directory, together with its existing groups.
     #[error(
         "node {node} is not enrolled, and is adopted first: its disk cannot go back to release 0.1.1 or earlier then"
     )]

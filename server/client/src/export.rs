@@ -12,8 +12,8 @@ use crate::{Client, Error, Failover, GroupRef, Options, Warning};
 
 /// The metadata key that a response carries if the replica has etcd's alarm CORRUPT.
 pub const CORRUPT: &str = "multiraft-corrupt";
-/// The metadata key for a state that no quorum has confirmed. A request carries it to accept such a state, and a response carries
-/// it if the export has one.
+/// The metadata key for a replica whose state no quorum has confirmed. In a request, it means that the client accepts such a state.
+/// In a response, it means that the exported state is unconfirmed.
 pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
 /// A snapshot ends with its SHA-256.
 const HASH_BYTES: usize = 32;

@@ -1,9 +1,12 @@
 //! Corruption detection: the members of a group compare hashes of their state through the group's log.
 //!
-//! A *digest* is a checksum of a group's whole state, and a *check* is a log entry of a comparison. A comparison of digests takes
-//! two entries. Each member computes its hash when it applies the first, and the leader reports its own in the second. Earlier
-//! versions compare a part of the history instead, and put the leader's hash into the first entry. Both kinds continue in the same
-//! way:
+//! A comparison runs through log entries called *checks*. Each check carries one member's hash. There are two kinds of comparison:
+//!
+//! - A comparison of *digests* (checksums of the whole state) starts with two checks. Each member computes its digest when it
+//!   applies the first. The member that began the comparison reports its own digest in the second.
+//! - Earlier releases compare a *part* of the history, which is a range of revisions. The first check has the leader's hash.
+//!
+//! Both kinds continue in the same way:
 //!
 //! ```text
 //! leader's hash ─▶ log ─▶ each member ─ has the same hash ─▶ reports nothing
@@ -12,8 +15,8 @@
 //! all have reported, and no hash has a majority ─▶ every member gets the alarm, because the correct state is unknown
 //!                                                  (disconnected members first get some time to return)
 //! ```
-//! No member's state is replaced automatically: an operator decides. Otherwise the last good copy could be lost, after a corrupt
-//! member has spread its state to others.
+//! An operator decides whether to replace a member's state. An automatic replacement could destroy the last good copy, if a corrupt
+//! member has already spread its state to others.
 //!
 //! A comparison is repeated while members differ or have the alarm. The alarm ends for a member that matches the majority. Every
 //! member tracks the comparison from the log, so a new leader continues where the old one stopped.
@@ -32,7 +35,7 @@ use multiraft_proto::kv_command::HistoryCheck;
 
 use super::machine::{AppliedCheck, HashedPart, Part};
 
-/// The value of `compacted` that marks a comparison of digests. No group is compacted at this revision, so a version without
+/// The value of `compacted` that marks a comparison of digests. No group is compacted at this revision, so a release without
 /// digests finds nothing to compare and reports nothing.
 const DIGEST_MARKER: i64 = -1;
 
@@ -51,7 +54,7 @@ pub struct Comparisons {
     groups: BTreeMap<GroupId, Comparison>,
 }
 
-/// The numbers of a group's members that can take part in a comparison.
+/// How many of a group's members can take part in a comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attendance {
     /// The number of voters that store data.
@@ -91,7 +94,7 @@ pub enum Decision {
     Say(HistoryCheck),
     /// The member raises its CORRUPT alarm, because the hashes differ and none has a majority.
     Raise,
-    /// The member yields to the others: it raises its CORRUPT alarm, because a majority of the voters has another hash.
+    /// The member raises its CORRUPT alarm, because a majority of the voters has another hash.
     Yield,
     /// The member disarms its alarm, because its hash matches the majority.
     End,
@@ -202,6 +205,7 @@ impl Comparisons {
         }
         // A group that was created again under the same id has lower indexes than before.
         if previous.is_none_or(|previous| begun_by != previous.begun_by) {
+            // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
             let repeated = previous.filter(|b| b.differs() && b.part.first == check.first);
             let differs_since = repeated.and_then(|previous| previous.differs_since);
             let new = Comparison::new(begun_by, check, now, differs_since);
@@ -209,6 +213,7 @@ impl Comparisons {
         }
         let latest = self.groups.get_mut(&group)?;
         if begins_with_digests(check) {
+            // The state machine has replaced the check's hash with this member's own when it applied the entry.
             (latest.own_hash, latest.initiator) = (Some(check.hash), Some(check.member));
         } else {
             latest.reported.insert(check.member, check.hash);

@@ -1,18 +1,17 @@
 //! The planner, which decides on which nodes the voters of each group belong.
 //!
-//! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
+//! This crate is internal to the `multiraft` program. Its released API stays compatible, and new items are `#[doc(hidden)]`.
 //!
 //! The planner has no clock, no I/O and no randomness. Its caller describes the cluster with [`Planner::set_node`] and
 //! [`Planner::set_group`], and carries out the [`Step`]s of each [`Planner::round`].
 //!
-//! A *cell* is a set of nodes that share groups, and a node's *share* is its fair part of the cell's load.
+//! A *move* adds, removes or replaces one voter of a group. A *cell* is a set of nodes that share groups.
 //!
-//! ```text
-//! set_node, set_group ─▶ index: loads of nodes, and the groups and cells that have changed
-//! round ─▶ verdict: each changed group, the most urgent first; `needs` finds the required move, and `choice` its node
-//!       ─▶ disk:    each changed cell
-//!       ─▶ balance: each changed cell in which no other move waits, towards its shares
-//! ```
+//! The module `index` stores the description, and marks the groups and cells that have changed. A round then has three phases:
+//!
+//! 1. `verdict` examines each changed group, the most urgent first. `needs` finds the required move, and `choice` picks its node.
+//! 2. `disk` moves replicas off the nearly full disks in each changed cell.
+//! 3. `balance` evens out the load of the nodes in each changed cell in which no other move waits.
 //!
 //! Invariants:
 //! - A move starts only if a majority of the old voters and a majority of the new voters are up.
@@ -59,9 +58,9 @@ pub struct Planner {
     zone_count: usize,
     /// The groups that the next round examines.
     queued: FxHashSet<u32>,
-    /// The blocked groups. They are examined again only when the group, a node or the pause changes.
+    /// The groups that need a move that cannot start. They are examined again only when the group, a node or `is_paused` changes.
     blocked_groups: FxHashSet<u32>,
-    /// The groups that a restore waits for.
+    /// The groups that a restore from a backup waits for. Their moves can start even while the planner is paused.
     needed_by_restore: FxHashSet<u32>,
     /// The (group, node) pairs in which the replica does not work.
     failed: BTreeSet<(u32, u32)>,

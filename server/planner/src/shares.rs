@@ -1,5 +1,7 @@
-//! Calculates each node's fair share of the replicas and bytes in its cell, which is a set of nodes that share groups. A node's
-//! weight is its disk capacity.
+//! Calculates each node's fair share of the replicas and bytes in its cell. Balancing moves replicas towards these shares.
+//!
+//! A cell is a set of nodes that share groups. Its load is first divided among its zones (failure domains), and then among the
+//! nodes of each zone by weight. A node's weight is its disk capacity, and `Host` is the planner's record of a node.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +27,7 @@ impl Measure {
         }
     }
 
-    /// Returns the minimum distance from a share that is worth a move.
+    /// Returns how far a node's load must be from its share to justify a move.
     pub fn min_imbalance(self) -> f64 {
         match self {
             Self::Replicas => UNEVEN_REPLICAS,
@@ -41,7 +43,7 @@ struct Zone {
     weight: f64,
     /// The zone's current replicas or bytes.
     load: f64,
-    /// The minimum and maximum number of replicas that the zone can have while every group is spread as well as possible.
+    /// The minimum and maximum number of replicas that the zone can have while each group is spread evenly over the zones.
     min_replicas: f64,
     max_replicas: f64,
     /// The zone's fair part of the cell's load.
@@ -56,8 +58,8 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    /// Calculates the shares. Bytes are balanced only within each zone. Replicas are divided among the zones by weight, as far as
-    /// the spread of groups allows.
+    /// Calculates the shares. Bytes are balanced only within each zone. Replicas are divided among the zones by weight, within each
+    /// zone's minimum and maximum.
     pub fn new(planner: &Planner, nodes: &[u32], measure: Measure) -> Self {
         let hosts = || nodes.iter().map(|node| &planner.hosts[node]);
         let mut zones = BTreeMap::<usize, Zone>::new();
@@ -66,6 +68,7 @@ impl Shares {
             zone.nodes += 1;
             zone.weight += host.weight;
             zone.load += measure.of(host);
+            // `replicas_by_size` is indexed by the group's number of voters. Index 0 counts the replicas that never move.
             zone.min_replicas += host.replicas_by_size[0] as f64;
             (zone.max_replicas, zone.share) = (zone.min_replicas, zone.load);
         }
@@ -75,7 +78,7 @@ impl Shares {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
                 shares.add_to_bounds(voters, replicas as f64 / voters as f64);
             }
-            shares.level();
+            shares.divide_by_weight();
         }
         shares
     }
@@ -86,7 +89,8 @@ impl Shares {
         zone.share * host.weight / zone.weight
     }
 
-    /// Whether a replica may move from one node's zone to the other's.
+    /// Whether a replica may move from one node's zone to the other's. Neither zone may have a fixed number of replicas, the source
+    /// node must be above its share, and the target node below its share.
     pub fn may_move_between_zones(&self, from: &Host, to: &Host) -> bool {
         let (source, target) = (&self.zones[&from.zone], &self.zones[&to.zone]);
         source.min_replicas < source.max_replicas
@@ -98,15 +102,16 @@ impl Shares {
     /// Adds `groups` groups of `voters` voters each to the minimum and maximum replicas of each zone.
     fn add_to_bounds(&mut self, voters: usize, groups: f64) {
         let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
-        let (level, remainder) = spread_over_zones(&nodes, voters);
+        let (per_zone, remainder) = spread_over_zones(&nodes, voters);
         for zone in self.zones.values_mut() {
-            zone.min_replicas += groups * zone.nodes.min(level) as f64;
-            zone.max_replicas += groups * zone.nodes.min(level + usize::from(remainder > 0)) as f64;
+            zone.min_replicas += groups * zone.nodes.min(per_zone) as f64;
+            zone.max_replicas += groups * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
         }
     }
 
-    /// Gives all zones the same number of replicas per unit of weight, within their bounds.
-    fn level(&mut self) {
+    /// Gives all zones the same number of replicas per unit of weight, within their bounds. A binary search finds the number at
+    /// which the shares add up to the cell's load.
+    fn divide_by_weight(&mut self) {
         let total: f64 = self.zones.values().map(|zone| zone.load).sum();
         let (mut low, mut high) = (
             0.0,
@@ -116,14 +121,14 @@ impl Shares {
                 .fold(0.0, f64::max),
         );
         for _ in 0..BISECTIONS {
-            let level = f64::midpoint(low, high);
+            let per_weight = f64::midpoint(low, high);
             for zone in self.zones.values_mut() {
-                zone.share = (level * zone.weight).clamp(zone.min_replicas, zone.max_replicas);
+                zone.share = (per_weight * zone.weight).clamp(zone.min_replicas, zone.max_replicas);
             }
             if self.zones.values().map(|zone| zone.share).sum::<f64>() < total {
-                low = level;
+                low = per_weight;
             } else {
-                high = level;
+                high = per_weight;
             }
         }
     }
@@ -132,12 +137,12 @@ impl Shares {
 /// Spreads a group's voters evenly over zones. Returns the number of voters in each zone that has enough nodes, and the number
 /// that is left over.
 pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
-    let (mut level, mut remainder) = (0, voters);
+    let (mut per_zone, mut remainder) = (0, voters);
     loop {
-        let zones = nodes_by_zone.iter().filter(|nodes| **nodes > level).count();
+        let zones = nodes_by_zone.iter().filter(|nodes| **nodes > per_zone).count();
         if zones == 0 || zones > remainder {
-            return (level, remainder);
+            return (per_zone, remainder);
         }
-        (level, remainder) = (level + 1, remainder - zones);
+        (per_zone, remainder) = (per_zone + 1, remainder - zones);
     }
 }

@@ -1,4 +1,8 @@
 //! Starts and stops a node: it wires the log, the state machine, the transport, the engine and the services together.
+//!
+//! A node hosts replicas of many Raft groups. The engine's `Host` runs them on a few threads, the *shards*. One special group, the
+//! *directory*, stores a record of each node and each group. A node *enrols* to get its record, and keeps a copy of all records.
+//! A node can also run as an etcd *member*, with a single group.
 
 mod enrolment;
 #[doc(hidden)]
@@ -102,12 +106,14 @@ pub enum NodeError {
          --peer-cert-file, --peer-key-file and --peer-trusted-ca-file (`multiraft certs` makes them), or say --insecure-peers \
          with a --cluster-secret-file on a network that you trust"
     )]
+    // The Raft port would accept unauthenticated peers from other machines.
     Exposed { address: SocketAddr },
     #[error(
         "at {address} other machines reach the API, and each client would be an operator: ask for certificates with \
          --cert-file, --key-file and --trusted-ca-file (`multiraft certs` makes them), or say --insecure-clients on a network \
          that you trust"
     )]
+    // The client API would accept unauthenticated clients from other machines.
     OpenApi { address: SocketAddr },
     /// The certificates of the API or of the Raft port, or the cluster's secret, cannot be used.
     #[error(transparent)]
@@ -159,8 +165,8 @@ pub struct Node {
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
     metrics: Vec<JoinHandle<()>>,
-    /// The tasks that wake watchers, and that decline forwarded calls during the start. Dropping the set ends them.
-    _waking: JoinSet<()>,
+    /// Two tasks: one wakes watchers, and the other declines forwarded calls during the start. Dropping the set ends them.
+    _waker_tasks: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
     background: JoinSet<()>,
     /// The task that uploads the continuous backup.
@@ -204,11 +210,12 @@ impl Node {
         let settings = Arc::new(settings);
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
-        let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
+        let (bucket, bucket_closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
+        // An index that would exceed the memory limit must not be loaded. The limit is set before the log is replayed.
         memory::bound_loads(&machine);
         let records = enrolment::open_records(config, &log)?;
-        // The leases of an imported group do not expire until it serves its tenant.
+        // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
         machine.hold_leases_of(records.imports());
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api =
@@ -220,10 +227,12 @@ impl Node {
         let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
         let api_addr = client_address(config, &api);
         let transport = bind_transport(config, &member, &log, &snapshots, api_addr.clone()).await?;
+        // An enrolled node accepts only enrolled peers.
         records.admit_peers(&transport);
         transport.find_peers(settings.join.clone());
         let about = about(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
+        // The event hub learns which groups this node has left, and their last known members.
         events.left_to(left_groups(&log, config.node));
         let mut waker_tasks = JoinSet::new();
         waker_tasks.spawn_boxed(events.waking());
@@ -238,17 +247,19 @@ impl Node {
         };
         let engine = engine_config(config, &log, &memory);
         let host = Arc::new(if settings.mode.member().is_some() {
-            // As in etcd, a wiped member does not rejoin by itself. An outcast (a replica that a quorum recovery has left out)
-            // keeps its data.
+            // As in etcd, a wiped member does not rejoin by itself. A replica that a quorum recovery has left out (an outcast) is
+            // stopped, but keeps its data.
             Host::start_without_rejoins(engine, parts)
                 .inspect(|host| records.keep_outcasts(host.supervision()))?
         } else {
             Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
         });
+        // A replica that may hold the last copy of a write is exported before it is discarded. This tells the engine so.
         host.supervision().begin_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);
+        // The gate is the entry point through which request handlers reach the groups.
         let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
         let parts = NodeParts {
             about,
@@ -261,7 +272,7 @@ impl Node {
         };
         set_limits(&parts, config);
         let operations = Operations::new(parts.clone(), bucket);
-        let page = Arc::new(Metrics {
+        let metrics_page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
             registry: series::registry(&parts, &snapshots, &*disk),
             calls: Arc::default(),
@@ -269,9 +280,10 @@ impl Node {
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = listeners::serve_metrics(&settings, &page).await?;
+        let metrics = listeners::serve_metrics(&settings, &metrics_page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
+        // This sets the status of the gRPC health service.
         condition::tell(&health, ServingStatus::Serving).await;
         enrolment::enrol_and_sync(&operations.agent, &settings, !parts.events.is_empty()).await?;
         let reporter = Arc::new(Reporter::new(operations.clone()));
@@ -279,7 +291,8 @@ impl Node {
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
         let clock_check = clocks::spawn(&parts, &mut background);
-        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), clock_check);
+        // The continuous backup ("shipping") starts after the first comparison of this node's clock with those of its peers.
+        let shipping = backup::Shipping::start(operations.shipper.clone().zip(bucket_closer), clock_check);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
@@ -287,7 +300,7 @@ impl Node {
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
-        let server = serve(&operations, health_service, page, console, port, stopped)?;
+        let server = serve(&operations, health_service, metrics_page, console, port, stopped)?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {
@@ -297,7 +310,7 @@ impl Node {
             stop,
             server,
             metrics,
-            _waking: waker_tasks,
+            _waker_tasks: waker_tasks,
             background,
             shipping,
         })
@@ -326,7 +339,7 @@ impl Node {
         self.parts.host.survey(&[]).await;
     }
 
-    /// Whether the log or the store has failed, so that only a restart helps.
+    /// Whether the log or the store has failed. The engine then serves nothing (it is "fenced") until a restart.
     #[doc(hidden)]
     pub fn has_failed(&self) -> bool {
         self.parts.host.metrics().fenced.get() != 0
@@ -337,6 +350,7 @@ impl Node {
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.background.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
+        // The backup records which groups it must still upload, while this node still leads them.
         self.shipping.begin_stop();
         self.parts.host.drain(TRANSFER_TIMEOUT).await;
         if self.stop.send(()).is_err() {
@@ -352,11 +366,12 @@ impl Node {
         self.metrics.iter().for_each(JoinHandle::abort);
         let (host, log) = (self.parts.host, self.parts.log);
         let ended = tokio::task::spawn_blocking(move || {
+            // Calls that wait for disk space must fail now, or they would block the shutdown.
             host.machine().stop_waiting();
             let flushed = host.shut_down();
             log.close();
             match flushed {
-                // The error is transient, and the log still has the entries that the store could not write.
+                // `passes` means that the error is transient. The log still has the entries that the store could not write.
                 Err(KvError::Store(error)) if error.passes() => {
                     tracing::warn!(%error, "the next start applies again what the store lacks");
                     Ok(())
@@ -370,6 +385,7 @@ impl Node {
     }
 }
 
+/// Applies the settings that a reload can change: refused nodes, quotas, the guaranteed rate and the slow-request threshold.
 fn set_limits(node: &NodeParts, config: &Config) {
     node.transport
         .set_refused_nodes(config.refused_nodes.iter().copied());
@@ -395,8 +411,10 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
         let (gate, id) = (node.gate.clone(), config.node);
         tasks.spawn_boxed(async move { otlp::export(&gate.tenants().traces, id, collector).await });
     }
+    // `tend` periodically removes the admission state of idle groups and client addresses.
     let gate = node.gate.clone();
     tasks.spawn_boxed(async move { gate.tenants().tend().await });
+    // While the node is saturated, `share_fairly` throttles its heaviest users.
     let (gate, is_saturated) = (
         node.gate.clone(),
         saturation::probe(node.host.clone(), &node.log),
@@ -410,6 +428,7 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
     tasks.spawn_boxed(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
     tasks.spawn_boxed(scrub::run(node.gate.backend().clone(), interval));
+    // A restarted replica serves only after it has applied a read index. This task requests that index.
     tasks.spawn_boxed(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn_boxed(corruption::watch(
         node.gate.clone(),
@@ -460,8 +479,8 @@ fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     let left = groups.filter_map(|(group, meta)| {
         let description = Description::decode(&meta).ok()?; // the engine reports a malformed one
         let mut members = description.membership.members.keys();
-        let is_elsewhere = members.any(|member| *member != node);
-        (description.standing == Standing::Left && is_elsewhere)
+        let has_other_member = members.any(|member| *member != node);
+        (description.standing == Standing::Left && has_other_member)
             .then_some((group, description.membership))
     });
     left.collect()
@@ -522,6 +541,7 @@ fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateErr
     })
 }
 
+/// Returns the address to advertise, if one is configured. Its port defaults to the port on which the node listens.
 fn advertised(configured: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<PeerAddress> {
     let (host, port) = configured.cloned()?;
     let port = port.unwrap_or(listens_on);
@@ -534,8 +554,8 @@ fn client_address(config: &Config, api: &Bound) -> PeerAddress {
     let port = listens_on
         .as_ref()
         .map_or(config.api_port, SocketAddr::port);
-    let is_everywhere = listens_on.is_ok_and(|address| address.ip().is_unspecified());
-    let host = if is_everywhere { "" } else { &config.api_host };
+    let is_wildcard = listens_on.is_ok_and(|address| address.ip().is_unspecified());
+    let host = if is_wildcard { "" } else { &config.api_host };
     let listens_on = PeerAddress {
         host: host.to_owned(),
         port,
@@ -549,6 +569,7 @@ fn host_and_port(host: &str, port: u16) -> String {
     PeerAddress { host, port }.to_string()
 }
 
+/// Collects the node's identity and addresses.
 fn about(
     config: &Config,
     log: &LogDb,
@@ -589,8 +610,8 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
         .as_nanos()
         .div_ceil(config.heartbeat_period.as_nanos());
     engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
-    // This limit is generous, because members that are all slow could elect no successor.
-    // The health checks transfer leadership earlier if another member is healthier.
+    // A leader with a stuck disk steps down after this time. The time is long, because members that are all slow could not elect a
+    // successor. The health checks transfer leadership earlier if another member is healthier.
     engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
     engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
     engine
@@ -606,7 +627,8 @@ async fn wait_for_groups(host: &Host<KvMachine>) {
     for _ in 0..2 {
         host.status(&[]).await;
     }
-    // After a crash, a checkpoint may be minutes old. No client should read it before the log is replayed.
+    // After a crash, the stored state may be minutes old. No client should read it before the log is replayed.
+    // `behind` has the groups with unapplied entries in every poll so far, and is `None` before the first poll.
     let (started_at, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
     while behind.as_ref().is_none_or(|behind| !behind.is_empty())
         && started_at.elapsed() < REPLAY_TIMEOUT

@@ -14,8 +14,8 @@ use super::table::{fitted, table};
 
 pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
-/// The columns of `group list` that a narrow terminal may hide, in that order. The leader is always shown, because it reveals an
-/// outage.
+/// The columns of `group list` that a narrow terminal may hide, in that order. The leader is always shown, because a missing
+/// leader reveals an outage.
 pub(super) const OPTIONAL_IN_LIST: [&str; 3] = ["policy", "port", "members"];
 
 /// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
@@ -23,6 +23,7 @@ pub fn node_table(nodes: &[StatusResponse]) -> String {
     let optional = [
         "data", "cluster", "log", "Raft", "version", "leads", "groups", "peers up", "free",
     ];
+    // `fitted` hides the optional columns in this order, until the table fits the terminal.
     fitted(node_rows(nodes), &optional)
 }
 
@@ -353,7 +354,7 @@ mod tests {
         }
     }
 
-    /// Returns the cells of the rows below the header.
+    /// Returns the cells of the rows below the header. Each row starts and ends with an empty cell, from the table's border.
     fn cells(mut table: Table) -> Vec<Vec<String>> {
         let table = table.force_no_tty().to_string();
         let rows = table.lines().filter(|line| line.starts_with('│')).skip(1);
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_of_a_group_stand_together() {
+    fn replica_rows_are_sorted_by_group_and_node() {
         let rows = cells(replica_rows(&[
             status(2, Role::Witness),
             status(1, Role::Leader),
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_tells_how_many_groups_it_leads() {
+    fn node_rows_show_state_group_counts_and_disk_usage() {
         let rows = cells(node_rows(&[
             status(1, Role::Leader),
             status(2, Role::Follower),

@@ -16,7 +16,7 @@ use crate::Error;
 /// The value of `AWS_CHECKSUM_ALGORITHM` for a server that refuses checksums.
 const NO_CHECKSUM: &str = "none";
 
-/// The retry policy. Both variants keep the library's limit of ten retries within three minutes, which also covers a timeout.
+/// The retry policy. Both variants keep the limit of `object_store`: ten retries within three minutes, also after a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retries {
     /// For a node: the backoffs add up to about three seconds. A node tries again in each backup interval anyway.
@@ -108,7 +108,8 @@ fn from_env() -> AmazonS3Builder {
         .fold(AmazonS3Builder::new(), add_setting)
 }
 
-/// Whether the library would ask the cloud's link-local metadata service, as it does without an access key or a web identity.
+/// Whether `object_store` would request credentials from the cloud's link-local metadata service. It does so unless an access key
+/// or a web identity is configured.
 fn asks_metadata_service(builder: &AmazonS3Builder) -> bool {
     let has = |setting| {
         builder
@@ -119,7 +120,7 @@ fn asks_metadata_service(builder: &AmazonS3Builder) -> bool {
 }
 
 /// Returns the error for an invalid S3 setting.
-fn refused(problem: String) -> Error {
+fn invalid_setting(problem: String) -> Error {
     object_store::Error::Generic {
         store: "S3",
         source: problem.into(),
@@ -132,7 +133,7 @@ fn refused(problem: String) -> Error {
 fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectStore>, Error> {
     // An error only means that a provider is already installed.
     drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
-    // The library panics at its first request if one of these values is invalid in a header or a URL. That would crash the node.
+    // `object_store` panics at its first request if one of these values is invalid in a header or a URL. That would crash the node.
     for setting in [
         Setting::AccessKeyId,
         Setting::SecretAccessKey,
@@ -152,7 +153,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
                 _ => !value.contains(char::is_control),
             };
             if !is_well_formed {
-                return Err(refused(format!(
+                return Err(invalid_setting(format!(
                     "{} is malformed",
                     setting.as_ref().to_uppercase()
                 )));
@@ -168,7 +169,7 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
         if value(Setting::Client(ClientConfigKey::AllowHttp))
             .is_none_or(|allowed| allowed == "false")
         {
-            return Err(refused(
+            return Err(invalid_setting(
                 "an endpoint without TLS needs AWS_ALLOW_HTTP=true".to_owned(),
             ));
         }

@@ -1,9 +1,11 @@
-//! Gives an imported group to a tenant that has no live group: a clone, a deleted tenant, or a tenant of another directory.
+//! The directory's part in restoring a backup for a tenant that has no live group.
 //!
-//! The steps are the same as in `replacement.rs`, except that there is no old group to seal.
+//! The directory is the Raft group that stores a record of each group. A tenant is the identity in a group's client certificates.
+//! A restore takes two steps. The first records an *import*, a new group that receives the data and serves no client yet. The
+//! second gives that group to the tenant. `replacement.rs` does the same for a tenant that has a live group.
 //!
-//! A tenant is the identity in a group's client certificates. `wanted` is the record that the tenant should have in the end. Its
-//! tenant id is 0 for a clone, which becomes a new tenant.
+//! The tenant may be a deleted one, one from another cluster's directory, or a new one (a *clone*). `wanted` is the group record
+//! that the tenant should have in the end. Its tenant id is 0 for a clone.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
@@ -15,7 +17,7 @@ use crate::internal::tenant_of;
 use crate::record::label;
 use crate::{Change, is_live};
 
-/// The predecessor of an import that replaces no group.
+/// The value of `predecessor` in an import that replaces no group.
 const NO_GROUP: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
 const RESTORE_LABEL: &str = "restoring";
@@ -38,16 +40,19 @@ impl Directory {
     /// Performs one of the two steps of a restore. A request with an importer (the node that receives the data) creates the
     /// import's record. A request with an import's id gives that group to the tenant.
     pub(crate) fn restore_group(&self, request: &RestoreGroupRequest) -> Result<Change, Status> {
+        // All nodes must run a release that supports restores.
         self.check_upgraded("restore")?;
         let mut wanted = GroupRecord {
             group_id: 0,
             state: State::Active.into(),
             ..request.wanted.clone().unwrap_or_default()
         };
+        // A directory id of 0 stands for this directory.
         if wanted.tenant_id == 0 || wanted.tenant_directory_id == self.cluster().directory_id {
             wanted.tenant_directory_id = 0;
         }
         let import = self.catalog.group(request.import_id);
+        // A repeated request finds that its group already serves the tenant, and changes nothing.
         let is_done = |group: &&GroupRecord| {
             is_live(group)
                 && (group.predecessor, &group.name, group.first_revision)
@@ -57,7 +62,7 @@ impl Directory {
             return Ok(Change::of_group(done, done.clone()));
         }
         let former = self.former_group(&wanted)?;
-        // The directory's own record has the latest revocations.
+        // The tenant's former record may have later revocations of credentials than the backup. A restore must not undo them.
         if let Some(former) = former.filter(|former| former.state() == State::Deleted) {
             wanted.policy = former.policy;
             wanted.authorities.clone_from(&former.authorities);
@@ -69,12 +74,14 @@ impl Directory {
             policy.oldest_credential_generation = policy
                 .oldest_credential_generation
                 .max(former_policy.oldest_credential_generation);
+            // This removes the CAs that the merged policy revokes.
             self.update_authorities(&mut wanted, None)?;
         }
         let warning = self
             .drop_taken_port(&mut wanted)
             .map(|cause| format!("the group has no port, because {}", cause.message()));
         self.check(None, &wanted)?;
+        // An importer of 0 means that the request names none.
         match (request.importer, import) {
             (importer @ 1.., None) => self.prepare_restore(&wanted, importer),
             (0, Some(import)) if is_import_for(import, &wanted) => {
@@ -109,6 +116,7 @@ impl Directory {
         if wanted.tenant_id == 0 {
             return Ok(None);
         }
+        // `tenant_of` returns the ids of the directory and the tenant. Both calls use 0 for this directory.
         let former = self
             .catalog
             .groups()
@@ -119,6 +127,7 @@ impl Directory {
                 "the tenant has group {} already",
                 label(group)
             ))),
+            // `pending` stays set until the group's own log has recorded the deletion.
             Some(group) if group.pending.is_some() => Err(Status::failed_precondition(format!(
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
@@ -133,6 +142,7 @@ impl Directory {
         }
     }
 
+    /// Performs the first step: it records a new import on the node `importer`.
     fn prepare_restore(&self, wanted: &GroupRecord, importer: u32) -> Result<Change, Status> {
         let voters = check_voters(self.managed_voters(wanted), self.cluster().default_voters)?;
         let import = GroupRecord {

@@ -1,6 +1,7 @@
-//! Builds the leader's responses to requests for the cluster's status (a survey) and for the planner's next steps.
+//! Builds the responses of the directory's leader to requests for the cluster's status (a survey) and for the planner's next steps.
 //!
-//! The planner decides which replicas move to which nodes. A group is blocked if it needs a move, and the planner finds none.
+//! The directory is the Raft group that stores the records of all nodes and groups, in its catalog. Its planner decides which
+//! replicas move to which nodes. A group is blocked if it needs a move that cannot start.
 
 use std::cmp::Reverse;
 
@@ -30,9 +31,10 @@ impl Directory {
         let mut survey = self.catalog.survey();
         for node in &mut survey.nodes {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
+            // The planner rates a node by how long it has not reported: `Up`, `Late`, `Silent`, `Absent`, then `Dead`.
             node.set_health(match (self.health(id), self.report(id)) {
                 (Health::Late, None) => DisplayedHealth::Unknown,
-                // A node with a failed disk is shown as silent, so that a restore does not choose it for an import.
+                // A node with a failed disk is shown as silent, so that a restore does not send its data there.
                 (Health::Late, _) if self.has_failed(id) => DisplayedHealth::Silent,
                 (Health::Up | Health::Late, _) => DisplayedHealth::Up,
                 (Health::Silent | Health::Absent, _) => DisplayedHealth::Silent,
@@ -50,7 +52,8 @@ impl Directory {
         }
         let mut blocked: Vec<_> = self.describe_blocked(&self.planner.blocked()).collect();
         if blocked.len() > MAX_LISTED {
-            // Imports and the newest groups come first, because a command that waits for one looks for it in this list.
+            // The list is cut below. Imports (groups that are being restored) and the newest groups come first, because a command
+            // that waits for such a group looks for it here.
             blocked.sort_by_cached_key(|it| {
                 let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
                 Reverse((is_import, it.group_id))
@@ -62,13 +65,14 @@ impl Directory {
             moves: self.moves_in_progress().take(MAX_LISTED).collect(),
             blocked_count: saturating_u32(blocked.len()),
             blocked: blocked.into_iter().take(MAX_LISTED).collect(),
-            // These are the sets of nodes (cells) in which the planner has detected a mass failure.
+            // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that moves are stopped.
             guarded_cells: self.planner.guarded_cells(),
             ..survey
         }
     }
 
-    /// Returns the current moves, the planner's next steps, and the blocked groups.
+    /// Returns the current moves, the planner's next steps, and the blocked groups. The plan assumes that the nodes in
+    /// `without_nodes` are dead.
     pub fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Status> {
         let without_nodes = request.without_nodes;
         if let Some(node) = without_nodes

@@ -52,8 +52,11 @@ impl Auth {
         }
     }
 
-    /// Returns an upper bound for the cost of a change: the users and roles that it visits (`looks`), and the bytes that it reads
-    /// and rewrites. Refuses a grant that would exceed [`MAX_GRANTED_BYTES`].
+    /// Returns an upper bound for the cost of applying a change: the number of users and roles that it visits (`Work::looks`), and
+    /// the bytes that it reads and rewrites.
+    ///
+    /// *Granted bytes* are the size of all users' role memberships and permissions. A grant that would raise them above
+    /// [`MAX_GRANTED_BYTES`] is refused.
     pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
         let accounts = || self.users.values().map(|user| &user.account);
         let members_of = |role| accounts().filter(move |user| user.roles.contains(role));
@@ -63,6 +66,7 @@ impl Auth {
                 .map_or(0, |user| bytes_of(&user.account))
         };
         let role_row_bytes = |name| self.roles.get(name).map_or(0, bytes_of);
+        // `copied_bytes` is the size of the rewritten rows, and `added_bytes` is the growth of the granted bytes.
         let (copied_bytes, added_bytes) = match change {
             Change::UserGrantRole(request) => {
                 let role = self.roles.get(&request.role);
@@ -105,6 +109,7 @@ impl Auth {
     /// Raises the auth revision after a change. Callers that were identified at an earlier revision must retry.
     fn commit(&mut self) {
         self.revision += 1;
+        // The rules row holds the auth revision and the token key.
         self.store_row(&self.rules_row());
     }
 
@@ -150,6 +155,7 @@ impl Auth {
             roles: Vec::new(),
             options: Some(options),
         };
+        // The password's revision is the auth revision that this change creates.
         self.put_user(account, self.revision + 1)
     }
 
@@ -160,6 +166,7 @@ impl Auth {
         let user = self.users.remove(&request.name);
         let user = user.ok_or(AuthRefusal::UserNotFound)?;
         self.subtract_user(&user);
+        // `None` deletes the row from the store.
         self.new_rows.insert(user_key(&user.account.name), None);
         self.commit();
         Ok(())
@@ -299,6 +306,7 @@ impl Auth {
             password_revision,
         };
         self.store_row(&row);
+        // `load` updates the users in memory.
         self.load(row);
         let user = self.users.get_mut(&name).expect("it was loaded");
         user.refresh(&self.roles, &mut self.granted_bytes);

@@ -2,8 +2,10 @@
 //!
 //! The whole file is validated before the state is used. If it records an unfinished compaction, the new group completes it.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
-//! rows for everything but keys: leases, users, roles, the name, alarms and options.
+//! The file is a bbolt database, whose tables are called buckets. A revision's `main` part numbers a write request, and its `sub`
+//! part numbers the changes within that request.
+//!
+//! *Settings* are the state's rows for everything but keys: leases, users, roles, the group's name, alarms and options.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -44,7 +46,7 @@ pub fn restore<F: Read + Seek>(
 /// `etcdutl snapshot restore --bump-revision --mark-compacted`.
 ///
 /// # Errors
-/// The errors of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that leaves too few revisions.
+/// The errors of [`restore`], and [`ErrorKind::InvalidInput`] for a bump that raises the revision too close to its maximum.
 pub fn import<F: Read + Seek>(
     file: (F, u64),
     token_key: [u8; 32],
@@ -91,6 +93,7 @@ fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position>
     let (mut compacted, mut index) = (0, 0);
     let mut meta = bucket(file, BUCKET_META)?;
     while let Some((key, value)) = meta.next()? {
+        // etcd records the revisions of its last scheduled and its last finished compaction.
         if key == META_SCHEDULED || key == META_FINISHED {
             let revision = revision_of(value).ok_or_else(|| invalid("no revision"))?;
             compacted = compacted.max(revision.0.main);
@@ -119,6 +122,7 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
         let lease = Setting::Lease {
             id,
             ttl: ttl.max(1),
+            // This is the log index at which an imported group starts.
             renewed_by: BEGINNING.0,
         };
         settings.insert(Setting::lease_key(id), lease.encode());
@@ -136,7 +140,7 @@ struct Changes<'a, F> {
 }
 
 impl<F: Read + Seek> Changes<'_, F> {
-    /// Returns the next change, encoded as a row of `revisions`.
+    /// Returns the next change, encoded as a row of the store's table `revisions`.
     fn next(&mut self) -> io::Result<Option<(Revision, Bytes)>> {
         loop {
             let Some((key, value)) = self.rows.next()? else {

@@ -1,7 +1,9 @@
 //! Serves watchers, which read the changes of a group from a given revision on.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A method whose
-//! name ends in `_now` never blocks.
+//! Recent changes come from memory, and older ones from the store. A method whose name ends in `_now` reads only memory, and never
+//! blocks.
+//!
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use std::sync::Arc;
 
@@ -45,11 +47,13 @@ impl KvMachine {
 
     /// Returns the newest revision of a group.
     pub fn revision(&self, group: GroupId) -> Result<i64, KvError> {
+        // The revision needs no index of keys, so this read does not load the index of an idle group.
         self.inner
             .read_without_index(group, |group| group.state.revision)
     }
 
     /// Works like [`Self::revision`], but never waits: returns `None` while the group is being changed or loaded.
+    // A slot holds one group's state in memory.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
         Some(slot.memory.try_read()?.up_to_date_group()?.state.revision)
@@ -63,8 +67,8 @@ impl KvMachine {
         })
     }
 
-    /// Works like [`Self::changes_now`], for a watcher that has received all earlier changes and wants the remaining ones (the
-    /// "rest"). It also gets changes that were compacted meanwhile, as long as they are in memory.
+    /// Works like [`Self::changes_now`], for an existing watcher: one that has received all changes before `from`. That watcher
+    /// also gets changes that were compacted meanwhile, as long as they are in memory.
     pub fn rest_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
         self.try_changes(id, |group| {
             for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
@@ -120,7 +124,7 @@ impl KvMachine {
         let store = &self.inner.store;
         let source = self.inner.read_without_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            // `Ok` is a result from memory. `Err` is no failure: it holds the view from which to read instead.
+            // `Ok` is a result from memory. `Err` is not a failure here: it holds the view of the store to read instead.
             Ok::<_, KvError>(match read_from_memory(group, from, max_bytes) {
                 Some(batch) => Ok(batch),
                 None => Err(StoredHistory::new(group, store.view(id)?)),
@@ -145,6 +149,7 @@ impl KvMachine {
         // A batch has at least one whole revision, even if `max_bytes` is 0.
         let mut bytes = 0;
         while batch.next < stored.end && bytes < max_bytes.max(1) {
+            // A scan is a cached list of stored changes. Each row has the start (`head`) of its change, without a long value.
             let scan = slot
                 .scans
                 .at(&stored, batch.next, &self.inner.scan_budget)?;
@@ -167,7 +172,7 @@ impl KvMachine {
         Ok(Ok(batch))
     }
 
-    /// Works like [`Self::before`], but never waits: returns `None` if it would have to.
+    /// Works like [`Self::before`], but never waits. The outer `None` means that the caller must use [`Self::before`] instead.
     pub fn before_now(&self, id: GroupId, change: &Change) -> Option<Option<Arc<Change>>> {
         if change.is_creation() {
             return Some(None);
@@ -179,6 +184,7 @@ impl KvMachine {
             return Some(None);
         }
         let predecessor = group.previous_change(change)?;
+        // The same transaction has changed the key twice. Only `before` handles that case.
         if predecessor.revision.main == change.revision.main {
             return None;
         }
@@ -203,6 +209,7 @@ impl KvMachine {
     fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
         let previous = change.previous;
         let store = &self.inner.store;
+        // `Err` holds the view of the store to read, because the change is not in memory.
         let found =
             self.inner
                 .read_without_index(id, |group| match group.previous_change(change) {
@@ -220,6 +227,7 @@ impl KvMachine {
 /// Whether a change has no readable predecessor. As in etcd, a compacted predecessor is not returned, even if it is still in
 /// memory.
 fn has_no_previous(group: &Group, change: &Change) -> bool {
+    // A `previous` revision of 0 means that the key has no earlier change.
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 

@@ -1,8 +1,9 @@
 //! Tracks the calls and memory that one connection uses, and decides when to close an idle, slow or flooding connection.
 //!
-//! A call and its request's memory are counted from the first header until the last byte of the response is sent.
+//! A call and its request's memory are counted from the first header until the last byte of the response is sent. Each call needs a
+//! *slot* in a budget of open calls, and is refused if none is free.
 //!
-//! A period is the interval between two checks of [`ConnectionUsage::monitor`].
+//! [`ConnectionUsage::monitor`] checks the connection at a fixed interval, the *period*.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -31,12 +32,12 @@ use crate::telemetry::counts::GroupCounts;
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The rate at which a client must read once a response has waited for a whole period.
 const MIN_READ_BYTES_PER_SECOND: u64 = 16 << 10;
-/// The number of periods for which a response may stay unread at any rate, and for which a connection may be idle.
+/// The number of periods for which a response may stay unread even if the client reads others fast. It also limits idle periods.
 const MAX_PERIODS: usize = 30;
 /// Upper bound for the refusals that one client has not read yet. They use memory too.
 const MAX_UNSENT_REFUSALS: usize = 1024;
 
-/// The budgets that all connections share. Their holders are client addresses.
+/// The budgets that all connections share. Each budget tracks its reservations by client address.
 #[derive(Debug)]
 pub(crate) struct ConnectionBudgets {
     /// Slots for open calls, except for long-lived streams.
@@ -51,7 +52,7 @@ pub(crate) struct ConnectionBudgets {
 
 /// The resource usage of one connection.
 pub(crate) struct ConnectionUsage {
-    /// The credit that limits the connection's frames. See [`super::address`].
+    /// The credit balance that limits work which no group is charged for, such as malformed calls. See [`super::address`].
     pub balance: Arc<FrameCredit>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
@@ -95,6 +96,7 @@ pub(crate) struct OpenCall {
     bytes: AtomicUsize,
     /// The time spent on decoding JSON or gzip, and the size of the decoded messages.
     decoding: Mutex<(Duration, usize)>,
+    /// How the call has ended, which decides its effect on the connection's balance.
     outcome: Mutex<Outcome>,
     /// The counters of the call's group, once the group is known.
     pub group: OnceLock<Arc<GroupCounts>>,
@@ -175,6 +177,7 @@ impl ConnectionUsage {
         period: Duration,
         written: Arc<AtomicU64>,
     ) -> impl Future<Output = CloseReason> {
+        // Each open call holds a reference to `self`, so a higher count later means that a call is open.
         let idle_references = Arc::strong_count(&self);
         async move {
             // The tokens of past periods, from the oldest one that still has an unread response.
@@ -194,6 +197,7 @@ impl ConnectionUsage {
                 if past_periods.len() >= if is_slow { 1 } else { MAX_PERIODS } {
                     return CloseReason::Unread;
                 }
+                // This starts a new period: `take` puts a fresh token in place of the old one.
                 past_periods.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
                 let is_used =
                     self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > idle_references;
@@ -260,7 +264,7 @@ impl OpenCall {
         &self.usage.balance
     }
 
-    /// Returns the connection's balance if the call is being served. The messages of other calls earn no credit.
+    /// Returns the connection's balance if the call is being served. The messages of a failed or rejected call earn no credit.
     pub fn balance_if_served(&self) -> Option<&FrameCredit> {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
@@ -300,6 +304,7 @@ impl Drop for OpenCall {
     fn drop(&mut self) {
         let (bytes, outcome) = (*self.bytes.get_mut(), *self.outcome.get_mut());
         self.balance().on_call(bytes, outcome);
+        // `Paid` means that the call was charged to a group, so the connection gets its decoding time refunded.
         if let (Outcome::Paid, (time, decoded @ 1..)) = (outcome, *self.decoding.get_mut()) {
             self.balance().on_paid_work(time, decoded);
         }
@@ -362,7 +367,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_quiet_call_keeps_its_connection_and_an_unread_answer_ends_it() {
+    async fn a_connection_is_closed_when_idle_or_unread_but_not_during_a_call() {
         for reason in [CloseReason::Idle, CloseReason::Unread] {
             let usage =
                 ConnectionBudgets::new(8, 8, 1 << 20, 1 << 20).new_usage([127, 0, 0, 1].into());
@@ -372,6 +377,7 @@ mod tests {
             tokio::time::timeout(Duration::from_millis(200), &mut monitored)
                 .await
                 .unwrap_err();
+            // The response keeps the call open while it is held unread. Dropping it leaves the connection idle.
             let _unread =
                 Some(call.follow(Response::default())).filter(|_| reason == CloseReason::Unread);
             assert_eq!(monitored.await, reason);

@@ -1,4 +1,6 @@
-//! The admission state of one group (a tenant) on this node: its rate limit, and the statistics of its watches.
+//! The state that this node keeps to admit the calls of one group (a tenant): its rate limit, and the statistics of its watches.
+//!
+//! The rate limit is a token bucket that counts request units. One unit is about one small put.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -37,6 +39,7 @@ impl PendingCost {
     pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
         self.0 += units;
         if self.0 >= 1.0 {
+            // The lane says which kind of work waits for the rate limit.
             tenant.bucket.pay(Lane::Watches, Cost(self.0)).await;
             self.0 = 0.0;
         }
@@ -46,7 +49,7 @@ impl PendingCost {
 /// The event counter of one watch.
 #[derive(Debug)]
 pub struct WatchCount {
-    /// The start of the watched key.
+    /// The first bytes of the watched key.
     key: Vec<u8>,
     is_range: bool,
     /// The number of events sent to the watch.

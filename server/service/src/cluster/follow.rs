@@ -1,7 +1,7 @@
 //! Sends this node's reports to the directory's leader, and updates the local copy of the records from the responses.
 //!
-//! The directory is the group that holds a record of each node and each group. The local copy counts as current for the time
-//! [`CONTACT_LIFETIME`] after a response of its leader.
+//! The directory is the Raft group that stores a record of each node and each group. Each node keeps a copy of those records. The
+//! copy counts as current for [`CONTACT_LIFETIME`] after a response from the directory's leader.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::groups::records::now;
 
 /// The minimum and the maximum pause between two searches for a leader. The pause doubles after each failure.
 const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
-/// The minimum time between two reports of groups. Changes within it share one write of the directory.
+/// The minimum time between two reports with group updates. Updates within this time share one write to the directory.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The smallest change of a group's size that is reported. The change must also exceed a tenth of that size.
 const MIN_REPORTED_SIZE_CHANGE: u64 = 64 << 10;
@@ -29,6 +29,7 @@ const MIN_REPORTED_SIZE_CHANGE: u64 = 64 << 10;
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
     pub(super) fn publish(&self, group: GroupId, update: GroupUpdate) {
+        // The outbox is a pair: the queued updates, and the signal that wakes `send_updates`.
         self.outbox.0.lock().insert(group, update);
         self.outbox.1.notify_one();
     }
@@ -37,9 +38,11 @@ impl Agent {
     pub(super) async fn report(&self, is_urgent: bool) -> ReportRequest {
         let (capacity_bytes, free_bytes) = self.node.disk_space().await.unwrap_or_default();
         let mut node = self.own_record();
+        // A wildcard address is reported as empty, because no other machine can dial it.
         node.api_address = super::dialable(&node.api_address);
         let report = ReportRequest {
             node: Some(node),
+            // This record tells the leader which version of the records the local copy has.
             copy: self.records().cluster(),
             capacity_bytes,
             used_bytes: capacity_bytes.saturating_sub(free_bytes),
@@ -47,13 +50,15 @@ impl Agent {
             is_urgent,
             ..ReportRequest::default()
         };
+        // The condition is the node's health, such as a full disk. The directory uses it to place replicas.
         let condition = self.node.gate.backend().verdicts().condition_as_member();
         follow::with_condition(report, condition.into())
     }
 
     /// Sends a report, and applies the records in the response. The response's term is 0 unless the peer is the leader.
     async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
-        // Updating a copy that is far behind takes long. The tunnel's pings detect a dead peer.
+        // An urgent report gets more time, because updating a copy that is far behind takes long. The connection's pings still
+        // detect a dead peer.
         let time_limit = if report.is_urgent {
             8 * CONTACT_LIFETIME
         } else {
@@ -67,12 +72,14 @@ impl Agent {
         if let Some(records) = response.records.take() {
             self.apply_records(records);
         }
+        // The peer's records and the local ones may have diverged. That conflict is logged.
         if response
             .copy
             .is_some_and(|copy| self.records().read().contradicts_copy(&copy))
         {
             self.log_two_histories();
         }
+        // A `Contact` records a successful report to the leader. Any other response is marked with term 0.
         let contact = Contact::of(peer, &response, &self.records().read(), sent_at);
         match contact {
             Some(contact) => self.records().record_contact(contact),
@@ -84,6 +91,7 @@ impl Agent {
     /// Finds the directory's leader.
     /// It asks the directory's members and a few other nodes, and then each node that they name as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
+        // A node that knows no directory has no leader to find.
         self.records().directory()?;
         let random_number = rand::random::<u16>().into();
         let mut queried =
@@ -116,9 +124,8 @@ impl Agent {
 
     /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
     ///
-    /// This concerns the groups in which both are voters. As their leader, this node could neither replicate to `directory_leader`
-    /// nor ask the
-    /// directory to replace it.
+    /// Only the groups in which both nodes are voters are transferred. As the leader of such a group, this node could neither
+    /// replicate to `directory_leader` nor ask the directory to replace that voter.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self
@@ -168,8 +175,9 @@ impl Agent {
     }
 
     /// Sends the queued updates to the directory's leader.
-    /// Once in each `UNFIT_REPORT_PERIOD` it adds the voters that make no progress ("unfit"), and the sizes of the groups that this node
-    /// leads.
+    ///
+    /// Once in each `UNFIT_REPORT_PERIOD`, the report also lists the voters that make no progress ("unfit"), and the sizes of the
+    /// groups that this node leads.
     pub(super) async fn send_updates(self: Arc<Self>) {
         let (mut reported_sizes, mut reported_to, mut next_periodic_at) =
             (HashMap::new(), None, Instant::now());
@@ -184,8 +192,8 @@ impl Agent {
             let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
                 continue;
             };
-            // If a recovery of the directory has lost this node's enrolment, the leader ignores its reports.
-            // The node enrols again.
+            // A quorum recovery of the directory may have lost this node's record, and the leader then ignores its reports. The
+            // node therefore registers ("enrols") again. `reached_at` fills in the addresses that it does not advertise.
             if is_periodic
                 && self.records().read().node(self.id()).is_none()
                 && let Ok(address) = self.own_address("")
@@ -195,10 +203,12 @@ impl Agent {
                         .await,
                 );
             }
+            // A new leader or a new term gets all sizes again.
             if reported_to.replace((leader, term)) != Some((leader, term)) {
                 reported_sizes.clear();
             }
             let (group_bytes, unfit) = if is_periodic {
+                // The steward is a view of the current records and the local replicas.
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.decide(|steward| steward.unfit_voters());
                 (self.changed_sizes(&reported_sizes), unfit)

@@ -1,4 +1,4 @@
-//! HTTP/2 connections to peers, which run through tunnels on the Raft port.
+//! HTTP/2 connections to peers. Each runs through a tunnel, which is a byte stream on the peer's Raft port.
 //!
 //! Each peer has one connection for each kind of traffic ([`Lane`]). A connection is opened on first use.
 
@@ -33,17 +33,17 @@ const DIAL_PAUSE: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
 const PING_ELECTIONS: u32 = 5;
-/// The receive window of [`Lane::Control`]. `h2` derives from it how many small responses may be unread: one for each 512 bytes.
+/// The receive window of [`Lane::Control`]. `h2` allows one small unread response for each 512 bytes of this window.
 const CONTROL_WINDOW_BYTES: u32 = 32 << 20;
 
-/// The receive window of one stream on [`Lane::Streams`]. That connection's own window is the largest that HTTP/2 has.
+/// The receive window of one stream on [`Lane::Streams`]. The window of the whole connection is the maximum that HTTP/2 allows.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of one stream on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
 /// The largest request head (its HTTP headers) that peers of all releases accept from a tunnel.
 pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
-/// The largest head on [`Lane::LargeHeads`]. It holds a client's own headers, and the 64 KiB of certificates that TLS admits.
+/// The largest head on [`Lane::LargeHeads`]. It has room for a client's headers and the 64 KiB of certificates that TLS allows.
 pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
 
 /// The kind of traffic on a connection. Each lane has its own connection, so none blocks another.
@@ -100,6 +100,7 @@ impl Connection {
     pub async fn call(mut self, request: Request<Body>) -> Result<Response<Body>, CallFailure> {
         match self.sender.try_send_request(request).await {
             Ok(response) => Ok(response.map(Body::new)),
+            // hyper returns the request with the error only if it has not sent it.
             Err(error) if error.message().is_some() => Err(CallFailure::NotSent),
             Err(_) => Err(CallFailure::Lost),
         }
@@ -117,7 +118,7 @@ impl Connection {
     }
 }
 
-/// The control lane to one peer, for a generated client.
+/// Adapts the control lane to one peer for a generated gRPC client.
 pub(crate) struct Channel(Links, NodeId, PeerAddress);
 
 impl Service<Request<tonic::body::Body>> for Channel {
@@ -226,6 +227,8 @@ impl Links {
                     is_down,
                 });
             }
+            // Either a dial has failed while this call waited for the lock, or the pause after a failure has not ended. The control
+            // lane ignores that pause.
             Link::Failed(at)
                 if *at > requested_at || (lane != Lane::Control && at.elapsed() < DIAL_PAUSE) =>
             {
@@ -238,6 +241,7 @@ impl Links {
         let dialling = tokio::spawn(async move {
             let mut dial = Box::pin(links.dial(key, &address, is_down.clone()));
             let in_time = tokio::time::timeout(links.election_time / 2, &mut dial).await;
+            // A slow dial marks the peer as down, so that waiting calls try another member. The dial itself continues.
             let sender = if let Ok(sender) = in_time {
                 sender
             } else {
@@ -271,9 +275,9 @@ impl Links {
         builder
             .timer(TokioTimer::new())
             .keep_alive_timeout(self.election_time * PING_ELECTIONS)
-            // An error may quote its request. A response head beyond a limit would end the calls of all clients.
+            // An error in a response head may quote its request. A head beyond a limit would end the calls of all clients.
             .max_header_list_size(u32::MAX)
-            // A late response to a cancelled call counts as a local error reset, and that count never decreases.
+            // A late response to a cancelled call counts as a local error reset. That count never decreases, so it gets no limit.
             .max_local_error_reset_streams(None);
         let stream_window = match lane {
             Lane::Calls => CALL_WINDOW_BYTES,
@@ -294,6 +298,7 @@ impl Links {
             tracing::info!(%peer, "calls for groups that this node cannot serve are forwarded to this peer");
         }
         let (reader, writer) = tokio::io::split(stream);
+        // The wrapper sets `is_down` while the peer sends nothing.
         let reader = Monitored::new(reader, self.election_time, is_down);
         handshake(&builder, tokio::io::join(reader, writer)).await
     }

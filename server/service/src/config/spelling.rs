@@ -1,4 +1,4 @@
-//! The spellings that all flags accept beyond their own syntax, applied once to the whole command tree.
+//! Lets all command-line flags accept some common alternative spellings. The rules are applied once to the whole command tree.
 //!
 //! - A switch takes a boolean, as in `--prefix=true` or `MULTIRAFT_INSECURE_CLIENTS=1`.
 //! - The items of a list may have spaces around them.
@@ -33,7 +33,7 @@ fn accept_usual_spellings(flag: Arg) -> Arg {
         (Some("endpoint"), None) => flag.alias("endpoints"),
         _ => flag,
     };
-    // The parsers of all other types trim by themselves.
+    // Only lists of `String` and of `u32` need trimming. The parsers of all other types trim their input themselves.
     let value_type = flag.get_value_parser().type_id();
     let is_list = flag.get_value_delimiter().is_some();
     if value_type == TypeId::of::<String>() {
@@ -63,7 +63,8 @@ pub(crate) fn accepts(flag: &Arg, value: &str) -> bool {
     parse_alone(flag, value.as_ref()).is_ok()
 }
 
-/// Parses a value of one flag. Clap runs a flag's parser only as part of a command, so this builds one.
+/// Parses a value of one flag. Clap runs a flag's parser only as part of a command, so this builds a command with only that flag.
+/// The flag's relations to other flags are removed.
 fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
     let alone = flag
         .clone()

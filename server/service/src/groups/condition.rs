@@ -1,6 +1,7 @@
-//! Monitors the condition of a host's disk, for programs that assemble a node from its parts.
+//! Monitors whether a node's disk is healthy, full, stuck or failed.
 //!
-//! A whole node runs all rules of [health](multiraft_server_cluster::internal::health), in `local/health.rs`.
+//! [`watch`] is for programs that assemble a node from its parts. A complete node instead runs all
+//! [health rules](multiraft_server_cluster::internal::health), in `local/health.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ pub fn condition(host: &Host<KvMachine>, log: &LogDb) -> NodeCondition {
     observe_disk(host, || log.has_room()).condition().into()
 }
 
-/// Publishes ("tells") the status in the gRPC health service, for the whole server and for each service that clients query.
+/// Sets the status in the gRPC health service, for the whole server (the empty name) and for each service that clients query.
 pub async fn tell(health: &HealthReporter, status: ServingStatus) {
     for service in ["", KV, NODE] {
         health.set_service_status(service, status).await;
@@ -41,8 +42,8 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         if std::mem::replace(&mut last_condition, condition) != condition {
             driver.report(&Change::Condition(condition)).await;
         }
-        // A shift is a decision to give up this node's leaderships, or to accept them again. The empty set means that no peer is
-        // known to be a preferred successor, because this task checks no peers.
+        // A shift is a decision to give up this node's leaderships, or to accept them again. This task checks no peers, so it names
+        // no preferred successors (the empty set), and assumes that a transfer is possible (`|| true`).
         for shift in leadership.step(now(), condition, &BTreeSet::new(), || true) {
             driver.shift(shift).await;
         }

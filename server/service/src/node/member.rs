@@ -1,4 +1,6 @@
 //! The lifecycle of a node that acts as an etcd member: how it enters its group, and how it learns that it was removed.
+//!
+//! Such a node has one Raft group, `EtcdMember::GROUP`, which corresponds to the etcd cluster.
 
 mod left_out;
 mod recovery;
@@ -43,7 +45,7 @@ pub enum Entry {
 
 /// Asks the node at a peer address for the group's members, before this node has an id. Returns that node's cluster id too.
 ///
-/// `guess` has the expected ids of the cluster and the node. The inner error says why that node has given no members.
+/// `guess` has the expected ids of the cluster and of this node. The inner error says why the peer has returned no members.
 pub async fn ask_for_members(
     peers: &PeerIdentity,
     member: &EtcdMember,
@@ -61,7 +63,8 @@ pub async fn ask_for_members(
     .await)
 }
 
-/// Returns the member's address from its stored membership, unless its settings advertise one.
+/// Returns this member's Raft address from its stored membership. Returns `None` if its settings name peer URLs to advertise, or
+/// no peer listeners.
 pub(super) fn stored_address(
     member: &EtcdMember,
     log: &LogDb,
@@ -95,7 +98,8 @@ impl Node {
     /// Creates the node's replica of the group.
     pub async fn enter(&self, entry: Entry) -> Result<(), Status> {
         let (host, group) = (&self.parts.host, EtcdMember::GROUP);
-        self.parts.transport.end_isolation(); // a new member has no cluster to leave
+        // With `--force-new-cluster`, a node refuses all peers at first. A new member has no former peers to keep out.
+        self.parts.transport.end_isolation();
         match entry {
             Entry::Found(members) => {
                 let bootstrapped = host.bootstrap(group, convert::founding(members)).await;
@@ -122,7 +126,7 @@ impl Node {
         Ok(())
     }
 
-    /// Whether `MemberAdd` has added this member as a voter. The node id encodes that ("invitation").
+    /// Whether `MemberAdd` has added this member as a voter. The node id encodes the requested role, which `Invitation` extracts.
     fn was_added_as_voter(&self) -> bool {
         Invitation::of(self.parts.about.node.get()) == Some(Invitation::Voter)
     }
@@ -146,8 +150,10 @@ impl Node {
     /// Returns when the group has a quorum, and this member has caught up with it.
     pub async fn serving(&self) {
         let gate = &self.parts.gate;
+        // This waits until the member has caught up once.
         gate.opened().await;
-        // A restored database has a blank key for signing tokens, which must be replaced by a random one.
+        // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one. The
+        // argument `true` selects a serializable read barrier.
         let replaced = async {
             gate.replace_blank_key(gate.barrier(EtcdMember::GROUP, true).await?)
                 .await
@@ -183,6 +189,7 @@ impl Node {
 
     /// Returns when this member was removed from the group.
     pub async fn removed(&self) {
+        // This signal fires every second while the group is out of service on this node. It is unrelated to etcd's alarms.
         let group_changed = self.parts.gate.alarm(EtcdMember::GROUP);
         loop {
             let notified = group_changed.notified();

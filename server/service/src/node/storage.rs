@@ -1,5 +1,6 @@
-//! Opens the log, the store and the snapshot files. Parts on the same volume (file system) share one account, which tracks its free
-//! space.
+//! Opens the Raft log, the key-value store and the snapshot files.
+//!
+//! An *account* tracks the free space of one volume (file system). Parts on the same volume share one account.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +14,7 @@ use multiraft_logdb::{Disk, LogDb, SnapshotDir, create_private_dir};
 use super::NodeError;
 use crate::config::Config;
 
-/// Opens the log and the store. The log is first, because it holds the lock and the identity of the data directory.
+/// Opens the log and the store. The log is opened first, because it holds the lock and the identity of the data directory.
 pub(super) async fn open(
     disk: Arc<dyn Disk>,
     config: &Config,

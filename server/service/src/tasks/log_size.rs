@@ -4,7 +4,7 @@
 //! shortens the largest logs while their sum exceeds the node's limit. Entries that only lagging peers need do not count, because
 //! the engine has a separate budget for them.
 //!
-//! The task also empties logs on a nearly full disk, and after a group has shrunk.
+//! The task also empties a group's log (compacts all applied entries) on a nearly full disk, and after the group has shrunk.
 //! `docs/internals/store.md#the-size-of-the-log` has the conditions.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ struct ReplicaSize {
     entries: u64,
     log_bytes: u64,
     state_bytes: u64,
-    /// Whether this is the group's only voter with data. It must then write a whole snapshot to shorten its log.
+    /// Whether this is the group's only voter with data. It must then write a snapshot of its whole state to shorten its log.
     is_only_data_voter: bool,
 }
 
@@ -56,11 +56,12 @@ impl Planner {
     /// `free_bytes` is the free space that puts may still use.
     fn plan(&mut self, mut sizes: Vec<ReplicaSize>, free_bytes: u64) -> Vec<(GroupId, u64)> {
         let is_disk_full = free_bytes == 0;
-        // Entries take up to twice their size on disk. They should leave the rest of a filling disk to the store.
+        // Entries take up to twice their size on disk, so the logs get at most half of the free space.
         let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS_PER_NODE))
             .min(free_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
         let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
+        // This pass plans the logs to empty. It keeps in `sizes` the other logs that are worth shortening.
         sizes.retain(|size| {
             let peak = peaks
                 .get(&size.group)
@@ -90,7 +91,7 @@ impl Planner {
     }
 }
 
-/// Returns the log size at which the engine compacts one group.
+/// Returns the log size at which the engine compacts one group. A small volume lowers the configured size.
 pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
     let volume = log.account().volume();
     volume.limit(setting_bytes, DEFAULT_THRESHOLD_BYTES)
@@ -155,22 +156,26 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_logs_are_shortened_and_all_on_a_full_disk_or_after_a_deletion() {
+    fn large_logs_are_shortened_and_a_full_disk_or_shrinkage_empties_logs() {
         let planner = &mut Planner {
             threshold_bytes: 10 * MIB,
             peaks: BTreeMap::new(),
         };
+        // Group 2 is costly to shorten: it has one voter, and its log is small compared with its state.
         let (small, costly) = (size(1, 5, 100, false), size(2, 90, 1000, true));
         assert_eq!(
             plan(planner, &[small, costly, size(3, 30, 1, false)], 1000),
             []
         );
+        // The logs exceed the limit, so the largest keep a quarter of their entries. Less free space lowers the limit.
         let sizes = [small, costly, size(3, 30, 1, false), size(4, 32, 1, true)];
         assert_eq!(plan(planner, &sizes, 1000), [(4, 25), (3, 25)]);
         assert_eq!(plan(planner, &sizes, 20), [(4, 25), (3, 25), (1, 25)]);
+        // The log of a group that has shrunk is emptied once.
         let shrunk = [small, size(2, 0, 400, true)];
         assert_eq!(plan(planner, &shrunk, 1000), [(2, 0)]);
         assert_eq!(plan(planner, &shrunk, 1000), []);
+        // A full disk empties all logs.
         assert_eq!(plan(planner, &sizes, 0), [(1, 0), (2, 0), (3, 0), (4, 0)]);
     }
 }

@@ -1,4 +1,6 @@
 //! Renews the leases of a group while it replicates an etcd, so that only the source etcd decides when they expire.
+//!
+//! An import copies a snapshot of the etcd into the group (the target). The `Follower` then replays the etcd's later changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +24,8 @@ pub struct Leases {
 
 #[derive(Default)]
 struct Renewals {
-    /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL.
+    /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL. A time of `None` makes the
+    /// lease due at once.
     leases: BTreeMap<i64, (Duration, Option<Instant>)>,
     /// Whether the leases from the imported snapshot have been listed and added to `leases`.
     has_listed_all: bool,
@@ -91,6 +94,7 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
     if !renewals.lock().has_listed_all {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});
         let mut lease = client.lease();
+        // `answer` applies the client's timeout. "import" names the operation in an error.
         let response = client.answer("import", lease.lease_leases(request)).await?;
         // Renew all leases at once, and learn their TTLs from the responses. A separate lookup for each lease would take so long
         // that the shortest ones could expire.
@@ -124,7 +128,7 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
             while let Some(response) = client.next("import", &mut responses).await? {
                 let leases = &mut renewals.lock().leases;
                 if response.ttl <= 0 {
-                    // The lease has already expired. It is granted again if the etcd still has it.
+                    // The lease has already expired. The `Follower` grants it again if the etcd still has it.
                     leases.remove(&response.id);
                 } else if let Some(lease) = leases.get_mut(&response.id) {
                     *lease = (Duration::from_secs(response.ttl.unsigned_abs()), Some(now));

@@ -1,5 +1,8 @@
-//! Synchronises the state that an etcd's watch does not report: leases without keys, and the compacted revision. It also checks
-//! that the auth users have not changed.
+//! Copies the state that a watch on the source etcd does not report: leases without keys, and the compacted revision. It also
+//! checks that the etcd's users have not changed.
+//!
+//! The `Follower` replays the etcd's changes in a group (the target), so that both have the same revisions. A `link` is a
+//! connection to the etcd.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +17,8 @@ use super::{Client, Follower, GroupRef, RETRY_PERIOD};
 use crate::Error;
 use crate::etcd_error::EtcdError;
 
-/// The TTL for a lease that has already ended in the etcd, but that earlier revisions still use. A later revision deletes its
-/// keys.
+/// The guessed TTL for a lease that has already ended in the etcd, but that the replayed events still use. A later event deletes
+/// the lease's keys.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 impl Follower {
@@ -123,6 +126,7 @@ impl Follower {
         let Some(in_group) = self.leases.ids() else {
             return Ok(());
         };
+        // This connects to a member that passes a linearizable read. A stale member would return an old list of leases.
         let link = self.source.connect_current().await?;
         let in_source: BTreeSet<i64> = link.leases().await?.into_iter().collect();
         for id in in_group.iter().filter(|id| !in_source.contains(id)) {
@@ -133,7 +137,7 @@ impl Follower {
             let request = self.client.group_request(&self.target.group, request);
             let mut lease = self.client.lease();
             let response = lease.lease_time_to_live(request);
-            // A lease that still has keys is kept, because a later revision deletes them.
+            // A lease that still has keys is kept, because a later event of the etcd deletes them.
             if self
                 .client
                 .answer("import", response)

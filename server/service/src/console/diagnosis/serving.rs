@@ -1,7 +1,10 @@
 //! Diagnoses a node that runs and has a healthy disk, but does not serve properly.
 //!
-//! A problem's [`Health`] value only gives its severity. A node's `silence` is the reason why it does not respond, and is empty if
-//! it does.
+//! Each function turns the nodes' reports into problems for the console. A problem has a title, a cause and remedies. A remedy is
+//! a piece of advice with a shell command, which may be empty. `about` attributes a problem to a node.
+//!
+//! A node's `silence` is the reason why it does not respond, and is empty if it does. A problem's [`Health`] value only gives its
+//! severity, whatever the name of the variant.
 
 use std::collections::BTreeMap;
 
@@ -140,6 +143,7 @@ pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> V
 
 /// Returns a problem for each node that is connected to its peers, but makes no progress in its groups.
 pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
+    // This returns the responding nodes that name `peer` in the given list of their report.
     let reporters = |peer: u32, reported_peers: fn(&Node) -> &[u32]| -> Vec<u32> {
         let responding = nodes.iter().filter(|node| node.silence.is_empty());
         responding
@@ -216,7 +220,7 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// Returns the problem of a retired node that still runs with replicas.
+/// Returns the problem of a node that was removed from the cluster ("retired"), but still runs with replicas.
 pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
     let cause = format!(
         "It answers at {address}, with replicas of {}. A client that reaches it may get old data.",
@@ -247,6 +251,7 @@ mod tests {
     use super::*;
     use crate::console::merge::{overview, pack};
 
+    /// Returns the titles of the problems in a cluster of two nodes. Node 1 reports `first`, and node 2 reports no problem.
     fn titles(first: Node, connected: bool) -> Vec<String> {
         let health = if connected {
             Health::Healthy
@@ -288,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn each_obstacle_is_a_problem_that_names_its_node() {
+    fn each_reported_fault_becomes_a_problem_that_names_its_node() {
         assert_eq!(titles(Node::default(), true), [""; 0]);
         assert_eq!(
             titles(Node::default(), false)[1],

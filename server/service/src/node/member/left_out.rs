@@ -1,11 +1,11 @@
 //! Detects that a peer of this etcd member has forced a new cluster (`--force-new-cluster`) without it.
 //!
-//! The new cluster informs only a replica that contacts it through Raft, which then stops as an outcast (a replica that a recovery
-//! has left out). The member therefore
-//! also polls its peers. Otherwise: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients
-//! write to two histories.
+//! A forced cluster is a quorum recovery. A replica that the recovery has left out is an *outcast*, and must stop. Raft informs an
+//! outcast only if it contacts the new cluster, so the member also polls its peers.
 //!
-//! Only the addresses in the membership are polled, so a copy that is forced into a new cluster elsewhere stops no member.
+//! Otherwise: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients write to two histories.
+//!
+//! Only the addresses in the membership are polled. A cluster that is forced from a copy at another address thus stops no member.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,9 +26,11 @@ const PERIOD: Duration = Duration::from_secs(2);
 const LEADERLESS_PERIOD: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has found it.
+    /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has detected the
+    /// recovery, and `None` if Raft has.
     #[doc(hidden)]
     pub async fn left_out(&self) -> Option<PeerAddress> {
+        // The set starts with this node's own id, so that the node never polls itself.
         let (mut polls, mut being_polled) = (
             FuturesUnordered::new(),
             BTreeSet::from([self.parts.about.node]),
@@ -57,8 +59,8 @@ impl Node {
         address: PeerAddress,
     ) -> (NodeId, Option<PeerAddress>) {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
-        // A peer that is merely behind may lack this member too, but has seen no later recovery.
-        // Each recovery advances the term by `TERM_LEAP`.
+        // `view_of` asks the peer for its term and its members. A peer that is merely behind may lack this member too, so the peer
+        // must also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`.
         if let Some((term, peer_membership)) =
             view_of(&parts.transport, peer, &address, group).await
             && !peer_membership.members.contains_key(&parts.about.node)

@@ -113,6 +113,7 @@ mod tests {
         for width in 80..=100 {
             let lines = nodes(&survey, &all, width);
             assert!(lines.iter().all(|line| line.len() <= width), "{lines:?}");
+            // The header has room for the memory column only at the largest of these widths.
             assert_eq!(lines[1].contains("MEMORY"), width == 100);
         }
     }

@@ -73,6 +73,7 @@ impl Format {
         !matches!(self, Self::Files | Self::Kubeadm)
     }
 
+    /// Whether the program's settings have room for only one endpoint.
     pub fn has_one_address(self) -> bool {
         matches!(self, Self::Vcluster | Self::Hypershift)
     }
@@ -142,6 +143,7 @@ fn kubeadm(bundle: &Bundle) -> Rendered {
 
 /// Renders the Secrets for Cluster API, which finds them by name and label. It does not need the CA's key.
 fn cluster_api(bundle: &Bundle) -> Rendered {
+    // The first Secret holds the CA, and the second the client's key pair. Both name their certificate `tls.crt`.
     let entries = bundle.with_names(["tls.crt", "tls.crt", "tls.key"]);
     let secrets = [
         ("etcd", &entries[..1]),
@@ -217,6 +219,7 @@ fn kamaji(bundle: &Bundle) -> Rendered {
     let name = format!("{}-datastore", bundle.name);
     let namespace = bundle.namespace.as_deref().unwrap_or(KAMAJI_NAMESPACE);
     let mut entries = bundle.with_names(["ca.crt", "tls.crt", "tls.key"]);
+    // The first entry is `ca.crt`. The tenant's own CA goes first in it.
     entries[0].1.insert_str(0, &authority.certificate);
     entries.push(("ca.key", authority.key.clone()));
     let mut secret = bundle.secret(&name, "Opaque", &entries);

@@ -1,6 +1,7 @@
 //! An index, by key range, of the watchers that wait for a change.
 //!
-//! A session serves one client's watch stream. When a watcher's wait ends, the wait is put into the [`Inbox`] of its session.
+//! A watcher that has received all its events registers a [`Wait`] here. A change in its key range ends the wait, which then moves
+//! to the [`Inbox`] of the watcher's session. A session serves one client's watch stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub(super) struct Wait {
     pub watch_id: i64,
     /// The watcher has received all its events before this revision.
     pub next: i64,
-    /// Whether revision `next` may be compacted, because no read has found it in the history yet.
+    /// Whether the session must still check that revision `next` is not compacted. No read has confirmed that yet.
     pub needs_compaction_check: bool,
 }
 
