@@ -1,8 +1,11 @@
-//! Uploads ("ships") a group to the bucket, and tracks where its backup ends.
+//! Uploads ("ships") a group's backup to the object store's bucket, and tracks where that backup ends.
 //!
-//! A group's leader uploads a full copy (a base), and then the later changes in increments (slices). A `Piece` names a base or a
-//! slice. A base and its slices form a chain. A quorum recovery or a rollback starts a new timeline of chains. Each upload is
-//! written from a `Cut`, which is a consistent view of the group's state.
+//! A group's leader first uploads a full copy, called a *base*. It then uploads the later changes in increments, called *slices*.
+//! A base and its slices form a *chain*, which a restore reads in order. Each base or slice is one object, named by a `Piece`.
+//!
+//! Each upload is written from a *cut*, which is a consistent view of the group's state.
+//!
+//! A quorum recovery or a rollback reuses revisions, so it starts a new *timeline* with its own chains.
 
 use multiraft_kv::backup::slice::Cut;
 
@@ -16,9 +19,9 @@ use crate::time::Time;
 
 /// The number of slices after which a new base is due. It bounds the number of objects that a restore reads.
 pub(crate) const MAX_SLICES: u64 = 10_000;
-/// The cost of the request for one slice, expressed as the bytes of a base that take as long to read.
+/// The fixed cost of requesting one slice. The request takes about as long as reading this many bytes of a base.
 const SLICE_REQUEST_BYTES: u64 = 16 << 10;
-/// Slices up to this total size never make a new base due by their size alone.
+/// The total size of the slices makes a new base due only if it exceeds both this value and the size of the base.
 pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 
 /// The end of the unbroken chain that starts at a timeline's newest base.
@@ -26,13 +29,14 @@ pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 pub struct Position {
     pub revision: i64,
     pub index: u64,
+    /// The time of the chain's last object.
     time: Time,
     /// The chain's last object.
     pub last: Option<Piece>,
-    /// The checksum of the group's settings in the last object.
+    /// The checksum of the group's settings (leases, users, roles and options) in the last object.
     pub(crate) settings_sum: u64,
-    /// Whether the last object's digest predates a compaction. One more slice then records the current digest, so that the next
-    /// leader need not read the whole chain to verify it.
+    /// Whether the digest (the checksum of the group's state) in the last object predates a compaction. One more slice then
+    /// records the current digest, so that the next leader can verify the chain without reading all of it.
     pub(crate) needs_digest: bool,
     base_bytes: u64,
     slices: u64,
@@ -67,8 +71,8 @@ impl Position {
 
     /// Whether the next upload should include a base.
     ///
-    /// A base is due when reading the slices costs as much as reading the base. Retention also needs one base within each `keep`,
-    /// or it could not delete old data.
+    /// A base is due when reading the slices costs as much as reading the base. A base is also due once in each retention time
+    /// `keep`, because old objects can be deleted only when a newer base replaces them.
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
         let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
         let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
@@ -78,7 +82,8 @@ impl Position {
             || is_older(keep)
     }
 
-    /// Returns the heartbeat's claim that the backup ends here, and that the group had no further change until `complete`.
+    /// Returns the group's entry for the heartbeat object, which a node uploads periodically. The entry states that the backup
+    /// ends here, and that the group had no further change until the time `complete`.
     pub fn claim(&self, timeline: Timeline, complete: Time) -> Claim {
         Claim {
             group: timeline.group,
@@ -99,11 +104,11 @@ pub struct Shipment {
     pub time: Time,
     /// The times at which the group reached the uploaded revisions.
     pub marks: Vec<Mark>,
-    /// Whether some marks were dropped during an outage.
+    /// Whether some of the `marks` were dropped during an outage.
     pub is_thinned: bool,
     /// Whether the base of this upload's chain is still uploading.
     pub lacks_base: bool,
-    /// The size of the group, which is the expected size of a base.
+    /// The size of the group in bytes, which is the expected size of a base.
     pub bytes: u64,
 }
 
@@ -159,6 +164,7 @@ impl Archive {
         {
             return Ok(());
         }
+        // The backup in the bucket is ahead of this replica, so a slice cannot continue it.
         if piece.revision < position.revision || piece.index <= position.index {
             return Err(Error::Ahead {
                 group: piece.timeline.group,
@@ -175,10 +181,11 @@ impl Archive {
         Ok(())
     }
 
-    /// Undoes the upload of a shipment by erasing its group's folder, unless the folder has an object from before the shipment.
+    /// Undoes an upload that finished after the group's backup was purged, by erasing the group's folder again. Erases nothing if
+    /// the folder has an object that is older than the shipment.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        // Positions are compared too. By timestamps alone, a clock that is behind would make all objects look newer.
+        // Positions are compared as well as times. If this node's clock is behind, all objects look newer by their times.
         let end = (shipment.timeline, shipment.cut.end());
         let is_new = |Listed { name, .. }: &Listed| {
             name.time == shipment.time

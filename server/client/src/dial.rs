@@ -1,4 +1,4 @@
-//! TCP connections to endpoints, including names below `localhost` that the system's resolver does not know.
+//! Opens TCP connections to endpoints, including subdomains of `localhost` that the system's resolver does not know.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -40,7 +40,7 @@ impl Service<Uri> for Localhost {
             let is_tls = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
             let resolved = lookup_host((uri.host().unwrap_or_default(), port)).await;
-            // The error of the last address is reported, and every machine has the IPv4 loopback address.
+            // IPv4 comes last: `connect` reports the error of the last address, and some machines have no IPv6.
             let loopback = [Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()];
             let addresses: Vec<_> = match resolved {
                 Ok(addresses) => addresses.collect(),

@@ -1,13 +1,14 @@
-//! The digest of a group's state: two sums of row hashes, one over the changes of keys and one over the settings.
+//! The digest is a checksum of a group's state. It consists of two sums of row hashes: one over the changes of keys, and one over
+//! the *settings* (all other state, such as leases and users).
 //!
-//! A sum depends neither on the order of the rows nor on the store's layout, and a write only adds one row's hash. The index of
-//! keys and the settings keep the sums up to date. The sums are verified whenever state is copied:
+//! A sum does not depend on the order of the rows or on the store's layout, and a write updates it by adding one row's hash.
+//! The sums are verified at these points:
 //!
-//! | Step | Checked against |
+//! | Event | The sums are checked against |
 //! |---|---|
 //! | A group is loaded, also after a snapshot was installed | the sums stored in the same batch as its last rows |
 //! | A snapshot or an export is written | the sums in memory; the stream's checksum protects it from there on |
-//! | A comparison entry is applied | [`Digest::fingerprint`] of the other members |
+//! | A log entry tells the members to compare their states | the [`Digest::fingerprint`] of the other members |
 //!
 //! The hash functions must never change: the sums are stored, and members of different versions compare them.
 //!
@@ -27,7 +28,8 @@ pub(crate) struct Digest {
 }
 
 impl Digest {
-    /// Returns the hash that members compare. `changes` must include only the changes that survive compaction.
+    /// Returns the hash that members compare to detect divergence. `self.changes` must exclude the changes that a compaction has
+    /// made obsolete, because members remove those at different times.
     pub fn fingerprint(self, state: GroupState) -> u32 {
         let parts = [
             self.changes.0.to_le_bytes(),
@@ -76,7 +78,7 @@ mod tests {
 
     /// A different result would make every stored group look damaged, and every upgraded member look diverged.
     #[test]
-    fn the_terms_are_a_fixed_format() {
+    fn the_hash_functions_never_change() {
         let digest = Digest {
             changes: Sum::of_change(Revision { main: 7, sub: 3 }, checksum(b"row")),
             settings: Sum::of_setting(b"key", b"value"),

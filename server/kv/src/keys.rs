@@ -42,7 +42,7 @@ pub(crate) struct Key {
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(4))]
 struct PastChange {
-    /// This field and the next are those of the change's [`Revision`].
+    /// `main` and `sub` are the two parts of the change's [`Revision`].
     main: i64,
     sub: u32,
     /// The top bit marks a deletion. The other bits hold the change's size in the store, in bytes.
@@ -140,9 +140,10 @@ impl Key {
         (!visible.is_deletion()).then_some(visible)
     }
 
-    /// Returns the revision to which the key's next change points as its predecessor. It is zero once a compaction has made all of
-    /// the key's changes obsolete, even if they are still in the index. Replicas remove obsolete changes at different times, but
-    /// must store identical rows.
+    /// Returns the revision that the key's next change stores as its predecessor.
+    ///
+    /// The result is zero if the compaction at `compacted` has made all of the key's changes obsolete, even if they are still in
+    /// the index. Replicas remove obsolete changes at different times, but must store identical rows.
     pub fn previous(&self, compacted: i64) -> Revision {
         if self.obsolete_count(compacted) > self.past.len() {
             return Revision::default();
@@ -192,7 +193,7 @@ impl Key {
             .take_while(move |revision| revision.main <= at)
     }
 
-    /// Returns the digest's sum over the changes that a compaction at this revision drops.
+    /// Returns the sum of the hashes of the obsolete changes, which a compaction subtracts from the digest.
     fn obsolete_sum(&self, compacted: i64) -> Sum {
         let all = self.past.iter().copied().chain([self.newest()]);
         let mut sum = Sum::default();
@@ -202,7 +203,7 @@ impl Key {
         sum
     }
 
-    /// Moves the obsolete changes to `dropped`. Returns their bytes, and whether the key has no change left.
+    /// Moves the obsolete changes to `dropped`. Returns their size in bytes, and whether the key has no change left.
     fn compact(&mut self, compacted: i64, dropped: &mut Vec<Dropped>) -> (u64, bool) {
         let obsolete = self.obsolete_count(compacted);
         let is_obsolete = obsolete > self.past.len();
@@ -228,7 +229,7 @@ pub(crate) struct Keys {
     by_name: BTreeMap<Box<[u8]>, Key>,
     /// The stored size of all retained changes, in bytes.
     bytes: u64,
-    /// The digest's sum over the same changes.
+    /// The sum of the hashes of the retained changes, which is their part of the digest.
     sum: Sum,
     /// The number of retained changes.
     changes: u64,
@@ -237,7 +238,7 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    /// Creates the stand-in for an index that is not in memory. It has the totals, but no keys.
+    /// Creates a placeholder for an index that is not in memory. It has the totals from the stored `summary` row, but no keys.
     pub fn unloaded(summary: Summary) -> Self {
         Self {
             bytes: summary.bytes,
@@ -252,19 +253,20 @@ impl Keys {
         self.changes
     }
 
-    /// Estimates the memory of a loaded index. The nodes of its B-tree are little more than half full.
+    /// Estimates the memory of a loaded index. Each entry counts twice, because B-tree nodes are only about half full.
     pub fn memory_bytes(&self) -> usize {
         let per_key = 2 * size_of::<(Box<[u8]>, Key)>();
         let changes = usize::try_from(self.changes).unwrap_or(usize::MAX);
         self.name_bytes + self.by_name.len() * per_key + changes * size_of::<PastChange>()
     }
 
-    /// Returns the digest's sum over all changes in the index.
+    /// Returns the sum of the hashes of all changes in the index.
     pub fn sum(&self) -> Sum {
         self.sum
     }
 
-    /// Returns the digest's sum as it will be once [`Self::compact`] has processed all keys after `start`. Visits each such key.
+    /// Returns the value that [`Self::sum`] will have once [`Self::compact`] has processed all keys after `start`. The call
+    /// visits each of those keys.
     pub fn sum_when_compacted(&self, start: Option<&[u8]>, compacted: i64) -> Sum {
         let mut sum = self.sum;
         for (_, key) in self.by_name.range::<[u8], _>(after(start)) {
@@ -369,7 +371,8 @@ impl Keys {
         last
     }
 
-    /// Takes the cached values out of up to `count` keys after `start`. Also returns the last key visited, if more may follow.
+    /// Evicts the cached changes of up to `count` keys after `start`. Returns the last key visited, if more may follow, and the
+    /// evicted changes.
     pub fn take_changes(
         &mut self,
         start: Option<&[u8]>,

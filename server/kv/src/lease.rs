@@ -1,7 +1,8 @@
 //! Leases: sets of keys that are deleted together when their owner does not renew the lease within its TTL.
 //!
-//! Grants, renewals and revocations go through the group's log, so every replica knows all leases. The leader measures their ages
-//! ([`clock`]), logs the ages for later leaders ([`checkpoint`]), and proposes the expiry of overdue leases.
+//! Grants, renewals and revocations go through the group's log, so every replica knows all leases. A lease's *age* is the time
+//! since its last renewal. The leader measures the ages ([`clock`]), writes them to the log for later leaders ([`checkpoint`]),
+//! and proposes the expiry of overdue leases.
 //!
 //! An expiry entry names the newest renewal that the leader knew, and does nothing if there is a newer one. Otherwise: 1. a lease
 //! is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client was told that its
@@ -18,13 +19,13 @@ use multiraft_engine::types::Index;
 use self::clock::Clock;
 use super::rows::{SETTING_BYTES, Setting};
 
-/// The memory of a lease with its row.
+/// The memory of a lease and its stored row, in bytes.
 const LEASE_BYTES: u64 = 320;
 /// The memory of an attached key, apart from its name.
 const ATTACHED_KEY_BYTES: u64 = 40;
 /// The memory of the first B-tree node of a lease's key set.
 const KEY_SET_BYTES: u64 = 192;
-/// The number of keys that even the smallest node can delete at once from its spare memory.
+/// The number of keys in a lease whose deletion needs no memory set aside. Even the smallest node has that much to spare.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
 /// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
@@ -45,8 +46,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Estimates the lease's memory. This includes the cost of deleting a large lease's keys, because an expiry cannot be
-    /// refused.
+    /// Estimates the lease's memory. For a large lease this includes the memory that deleting its keys will take, because the
+    /// node cannot refuse an expiry when memory is short.
     fn memory_bytes(&self) -> u64 {
         let keys = self.keys.len() as u64;
         // An empty set allocates no node.
@@ -59,7 +60,8 @@ impl Lease {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
 
-    /// Returns the remaining time if periods without a leader are counted too.
+    /// Returns the TTL minus all the time since the last renewal, including periods without a leader. This is the right estimate
+    /// under a leader of an older version, which never pauses a lease's clock.
     pub fn remaining_without_pauses(&self) -> Duration {
         self.granted().saturating_sub(self.renewed_at.elapsed())
     }
@@ -86,7 +88,7 @@ impl Leases {
         lease.granted().saturating_sub(age)
     }
 
-    /// Returns the approximate size of the leases without their keys, in bytes.
+    /// Returns the approximate stored size of the leases without their keys, in bytes.
     pub fn bytes(&self) -> u64 {
         SETTING_BYTES * self.all.len() as u64
     }
@@ -115,7 +117,7 @@ impl Leases {
         }
     }
 
-    /// Renews a lease by the entry at index `by`. Returns its TTL, or `None` if there is no such lease.
+    /// Renews a lease. `by` is the index of the renewal's log entry. Returns the TTL, or `None` if there is no such lease.
     pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
         let lease = self.all.get_mut(&id)?;
         lease.renewed_by = by;
@@ -160,6 +162,7 @@ impl Leases {
         });
     }
 
+    /// Changes a lease, if it exists, and keeps the memory estimate up to date.
     fn edit(&mut self, id: i64, edit: impl FnOnce(&mut Lease)) {
         if let Some(lease) = self.all.get_mut(&id) {
             self.memory_bytes -= lease.memory_bytes();
@@ -168,7 +171,7 @@ impl Leases {
         }
     }
 
-    /// Forgets which keys the leases have, until the index is loaded again.
+    /// Detaches all keys from all leases. Loading the group's in-memory index of keys attaches them again.
     pub fn detach_all(&mut self) {
         for lease in self.all.values_mut() {
             (lease.keys, lease.key_bytes) = (BTreeSet::new(), 0);

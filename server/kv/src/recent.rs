@@ -1,5 +1,8 @@
-//! An in-memory queue of a group's newest changes. It has every change that is not yet written to the on-disk store (is
-//! *unstored*). It also keeps some stored changes, so that watchers need not read the disk.
+//! An in-memory queue of a group's newest changes.
+//!
+//! The queue has every *unstored* change, which is one that is not yet written to the on-disk store. It also keeps some stored
+//! changes, so that watchers need not read the disk. Each change is queued with its key's previous value. A periodic pass, called
+//! *aging*, frees those previous values.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -19,7 +22,7 @@ pub(crate) struct Recent {
     stored_bytes: usize,
     /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
-    /// The newest revision in the queue at the second-to-last call of [`Self::age`], and at the last call.
+    /// The newest revision in the queue at each of the last two calls of [`Self::age`], the earlier call first.
     newest_at_aging: [Revision; 2],
     /// The queue has every change after this revision.
     complete_after: Revision,
@@ -79,8 +82,8 @@ impl Recent {
         newest.is_some_and(|newest| newest.change.revision > self.newest_at_aging[0])
     }
 
-    /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. Each call handles the changes
-    /// that were already in the queue at the previous call, so a watcher has a full period to send them.
+    /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. A call frees only values
+    /// that were already queued at the preceding call, so watchers have a full period to send them.
     pub fn age(&mut self) {
         let count_up_to =
             |revision| (self.changes).partition_point(|at| at.change.revision <= revision);
@@ -107,7 +110,7 @@ impl Recent {
         Some(&self.find(revision)?.change)
     }
 
-    /// Returns the predecessor of the change at this revision, if it is in memory.
+    /// Returns the previous change of the key that changed at `revision`, if it is in memory.
     pub fn previous(&self, revision: Revision) -> Option<&Arc<Change>> {
         self.find(revision)?.previous.as_ref()
     }
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_stored_changes_are_let_go() {
+    fn trim_drops_only_stored_changes() {
         let mut recent = Recent::starting_after(1);
         for main in 2..12 {
             recent.push(change(main), None);

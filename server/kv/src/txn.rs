@@ -1,8 +1,8 @@
 //! Executes puts, deletions and transactions on a group, with etcd's semantics (`server/etcdserver/txn/txn.go`).
 //!
-//! All changes of one request share one revision, and the group is locked, so no reader sees only some of them. Every condition
-//! that can refuse a request is checked before the first change. A later error counts as damage: the group's memory is discarded,
-//! and the replica's state is rebuilt.
+//! All changes of one request share one revision. The group is locked meanwhile, so a reader sees all of them or none. Every
+//! condition that can refuse a request is checked before the first change. An error after that point means that the replica is
+//! damaged: its in-memory state is discarded and rebuilt.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
 //! is its in-memory map from keys to revisions, which is loaded on demand.
@@ -35,13 +35,14 @@ const NAMES_AT_A_TIME: usize = if cfg!(test) { 3 } else { 256 };
 pub(crate) struct Writer<'a> {
     pub group: &'a mut Group,
     pub store: &'a Store,
-    /// The entry's index.
+    /// The entry's log index.
     pub index: Index,
     /// The entry's term.
     pub term: Term,
     /// The number of changes that the entry has made so far.
     pub changes: u32,
-    /// The remaining memory for the values that the response returns.
+    /// The remaining memory for the values that the response returns. Once it is exceeded, the request is still executed, but its
+    /// response is omitted.
     pub budget: ResponseBudget,
 }
 
@@ -89,6 +90,7 @@ impl Writer<'_> {
         };
     }
 
+    /// Records a change of the key `name`. `write` maps the key's current entry, if the key exists, to its new state.
     fn record(&mut self, name: &[u8], write: impl FnOnce(Option<&Key>) -> KeyValue) {
         self.group.record(self.next(), name, write);
         self.changes += 1;
@@ -145,6 +147,7 @@ impl Writer<'_> {
                 lease: kept_lease.map_or(request.lease, |key| key.lease),
             }
         });
+        // The previous value is returned only if it fits into the response budget.
         let returned = old.filter(|old| request.prev_kv && self.budget.take(old));
         Ok(PutResponse {
             header: Some(self.header()),
@@ -205,7 +208,7 @@ impl Writer<'_> {
 
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         if self.budget.left().is_none() {
-            return Ok(RangeResponse::default()); // the response is omitted anyway
+            return Ok(RangeResponse::default()); // the budget is exceeded, so the response is omitted anyway
         }
         let selected = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
@@ -250,10 +253,12 @@ impl Writer<'_> {
         for op in path.branch(request) {
             match &op.request {
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
+                // A negative revision means the newest one only in a range outside a transaction.
                 Some(Request::RequestRange(range)) if range.revision < 0 => {
-                    return Err(Refusal::Compacted); // only a standalone range reads this as the newest revision
+                    return Err(Refusal::Compacted);
                 }
                 Some(Request::RequestRange(range)) => {
+                    // This call refuses a revision that is compacted, or in the future.
                     read::revision_of(self.group, range, self.revision())?;
                 }
                 Some(Request::RequestTxn(txn)) => {
@@ -291,7 +296,7 @@ impl Writer<'_> {
                     let path = nested.next().expect("one for each");
                     Response::ResponseTxn(self.execute_path(txn, path)?)
                 }
-                None => continue, // `check_txn` has refused this
+                None => continue, // request validation (`check_txn`) has already refused an empty operation
             };
             responses.push(ResponseOp {
                 response: Some(response),
@@ -326,7 +331,8 @@ pub(crate) fn compares_value(compare: &Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }
 
-/// Whether a comparison of metadata holds for every key of its span. An empty span is compared as one key whose fields are zero.
+/// Whether a comparison of a version, a revision or a lease holds for every key of its span. The index alone answers it.
+/// An empty span is compared as one key whose fields are zero.
 pub(crate) fn holds_by_index(group: &Group, compare: &Compare) -> bool {
     let mut live = live_keys(group, compare).peekable();
     if live.peek().is_none() {

@@ -1,7 +1,8 @@
-//! Chooses the node for a new replica, within the limits on concurrent moves.
+//! Chooses the target node of a move, which gives a group a new replica.
 //!
-//! A *cell* is a set of nodes that share groups. A *slot* is capacity for one more concurrent move. An *essential* group, such as
-//! the cluster's metadata group, is exempt from cells and limits.
+//! The nodes are divided into *cells*, and a group keeps its replicas within one cell. Each node of that cell that could take the
+//! replica is rated in an [`Offer`]. The best offer wins if its node has a free *slot*, which is capacity for one more concurrent
+//! move. An *essential* group, such as the cluster's metadata group, may use any cell and needs no slot.
 
 use std::cmp::Ordering;
 
@@ -28,7 +29,7 @@ impl Planner {
         }
     }
 
-    /// Returns an offer for each of the `nodes` that could replace the voter `from`.
+    /// Returns an offer for each of the `nodes` that could take a replica of group `id`. `from` is the voter to replace, if any.
     pub(crate) fn offers(
         &self,
         id: u32,
@@ -47,7 +48,7 @@ impl Planner {
                     has_failed: self.has_failed(id, *node),
                     free_space: host.free_space(group.bytes, || *lowest_fill),
                     zone_peers: zones.iter().filter(|zone| **zone == host.zone).count(),
-                    // The half compares the nodes midway through taking the replica.
+                    // Half of the new replica is counted, which gives the mean of the load before and after the move.
                     relative_load: ((host.replicas + jitter(host.replicas, tie_breaker)) as f64
                         + 0.5)
                         / host.weight,
@@ -57,7 +58,7 @@ impl Planner {
         })
     }
 
-    /// Returns the best node for a search, or the reason why there is none. More urgent moves wait for the `reserved` nodes.
+    /// Returns the best target node, or the reason why there is none. The `reserved` nodes are kept for more urgent moves.
     pub(crate) fn choose(
         &self,
         id: u32,
@@ -65,7 +66,7 @@ impl Planner {
         search: &Search,
         reserved: &[u32],
     ) -> Choice {
-        // Healing and resizing are urgent.
+        // An urgent move replaces a lost voter, or corrects the number of voters. It accepts a fuller disk than other moves.
         let is_urgent = search.reason <= Reason::Resize;
         let min_space = if is_urgent {
             FreeSpace::Reserve
@@ -96,9 +97,10 @@ impl Planner {
         {
             return Choice::Busy(None);
         }
-        // A group waits for a busy node rather than accept a worse zone. Only an urgent move accepts a fuller node.
+        // A group waits for a busy node rather than accept a worse zone. Only an urgent move accepts a node whose load exceeds
+        // the best node's by more than the balancing tolerance, `BALANCE_END`.
         let available = offers.into_iter().filter(|offer| {
-            offer.class() == best.class()
+            offer.rank() == best.rank()
                 && (is_urgent || offer.relative_load <= best.relative_load * (1.0 + BALANCE_END))
                 && self.hosts[&offer.node].has_slot(group.bytes)
                 && !reserved.contains(&offer.node)
@@ -110,7 +112,7 @@ impl Planner {
             })
     }
 
-    /// Returns how many more snapshots the group's leader may send.
+    /// Returns how many more snapshots the group's leader may send. `replaced_voter` is a lost voter, which cannot be the leader.
     pub(crate) fn sending_slots(
         &self,
         id: u32,
@@ -140,8 +142,8 @@ impl Planner {
         others.map(|voter| self.hosts[voter].zone).collect()
     }
 
-    /// Whether `node` may replace `from`. A group cannot have a node twice, or two voters at one address. A node's predecessors are
-    /// the earlier nodes at its address.
+    /// Whether `node` may join the group in place of the voter `from`. A group cannot have a node twice, or two voters at one
+    /// address. A node's predecessors are the earlier nodes at its address.
     pub(crate) fn may_join(&self, group: &Group, from: Option<u32>, node: u32) -> bool {
         let predecessors = |node: u32| {
             let predecessor = |node: &u32| self.hosts.get(node)?.node.predecessor;
@@ -171,7 +173,9 @@ impl Host {
 /// The requirements for the target node of a move.
 pub(crate) struct Search<'a> {
     pub reason: Reason,
+    /// The voter that the move replaces, if any.
     pub from: Option<u32>,
+    /// The nodes to choose from.
     pub nodes: &'a [u32],
     /// The maximum number of other voters in the target's zone.
     pub max_zone_peers: usize,
@@ -195,6 +199,7 @@ pub(crate) struct Offer {
     pub node: u32,
     /// Whether this group's replica has already failed on the node.
     has_failed: bool,
+    /// A rating of the free space that the node's disk would have after the move.
     pub free_space: FreeSpace,
     /// The number of other voters in the node's zone.
     pub zone_peers: usize,
@@ -205,7 +210,7 @@ pub(crate) struct Offer {
 
 impl Offer {
     /// Returns the criteria that outrank a node's load, the most important first. Lower values are better.
-    fn class(&self) -> (bool, bool, usize, bool) {
+    fn rank(&self) -> (bool, bool, usize, bool) {
         (
             self.has_failed,
             self.free_space == FreeSpace::Reserve,
@@ -217,8 +222,8 @@ impl Offer {
     /// Orders offers so that the better one comes first.
     pub fn compare(&self, other: &Self) -> Ordering {
         let relative_load = self.relative_load.total_cmp(&other.relative_load);
-        self.class()
-            .cmp(&other.class())
+        self.rank()
+            .cmp(&other.rank())
             .then(relative_load)
             .then(self.tie_breaker.cmp(&other.tie_breaker))
     }
@@ -233,10 +238,10 @@ pub(crate) fn tie_breaker(group: u32, node: u32) -> u64 {
     bits ^ (bits >> 31)
 }
 
-/// Returns a pseudo-random addition to a load, of at most 2 % and at most 7.
+/// Returns a pseudo-random number of replicas to add to a node's `load`: at most 2 % of that load, and at most 7.
 ///
-/// Unequal capacities cause few ties. Without jitter, nodes would be chosen in a fixed cycle, which would correlate with the
-/// group ids that determine the leaders.
+/// Nodes of unequal capacity rarely tie, so the tie breaker has little effect on them. Without jitter they would be chosen in a
+/// fixed cycle. That cycle would correlate with the group ids, which determine the preferred leaders.
 pub(crate) fn jitter(load: usize, tie_breaker: u64) -> usize {
     usize::from(tie_breaker.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

@@ -16,11 +16,11 @@ pub enum BackendError {
          (metadata multiraft-group, or a host name such as g{0}.localhost, chooses the group)"
     )]
     UnknownGroup(GroupId),
-    /// The group has left this node, and other nodes have it. etcd's clients retry at another node after this error, which they
-    /// do not after [`Self::UnknownGroup`].
+    /// The group has left this node, and other nodes have it. etcd's clients retry at another node after this error, but not
+    /// after [`Self::UnknownGroup`].
     #[error("group {0} is not on this node any more: ask a node that has it")]
     Elsewhere(GroupId),
-    /// No known group has this name. Released command-line clients look for `group NAME` and a space in the text.
+    /// No known group has this name. The text must keep `group NAME` followed by a space: released clients search for it.
     #[error(
         "there is no group {0} that this node knows: check the name with `multiraft group list`, or start it with \
          `multiraft group create {0}`"
@@ -104,12 +104,12 @@ pub fn has_cause<E: Error + PartialEq + 'static>(status: &Status, cause: &E) -> 
     status.source().and_then(|source| source.downcast_ref()) == Some(cause)
 }
 
-/// The metadata key that marks an error after which the call had no effect, and another node can serve it.
+/// The metadata key that marks an error as safe to retry: the call had no effect, and another node can serve it.
 pub const ELSEWHERE: &str = "multiraft-elsewhere";
 
 #[cfg(test)]
 #[test]
-fn a_status_has_its_cause_by_type_and_not_by_text() {
+fn has_cause_compares_the_attached_error_and_not_the_text() {
     let status = Status::from(BackendError::NoLeader);
     assert!(has_cause(&status, &BackendError::NoLeader));
     assert!(!has_cause(&status, &BackendError::Timeout));

@@ -65,7 +65,9 @@ impl Logging {
         if has_stderr || !open_errors.is_empty() {
             writer = BoxMakeWriter::new(writer.and(io::stderr));
         }
+        // `OFF` is the default level of the audit log.
         let subscriber = tracing_subscriber::registry().with(self.args.filter(LevelFilter::OFF)?);
+        // The queue passes the lines to a thread that writes them.
         let queue = LogQueue::start(writer).map_err(|error| format!("the log: {error}"))?;
         let lines = fmt::layer()
             .log_internal_errors(false)

@@ -1,4 +1,4 @@
-//! Translates etcd's settings into the settings of a node.
+//! Translates the etcd flags of `multiraft etcd` into the settings of a node. `multiraft serve` is the native way to start one.
 
 mod listeners;
 
@@ -31,7 +31,7 @@ const MAX_BCRYPT_COST: u32 = 31;
 #[derive(Debug)]
 pub(super) struct Setup {
     pub config: Config,
-    /// The node's further settings, which are not part of `Config`.
+    /// The node's additional settings, which are not part of `Config`.
     pub tuning: Tuning,
     pub logging: Logging,
     pub directory: DataDir,
@@ -58,8 +58,10 @@ impl Setup {
             .text("data-dir")
             .map_or_else(|| format!("{}.etcd", member.name).into(), PathBuf::from);
         let directory = DataDir::new(root, flags.text("wal-dir").map(PathBuf::from));
+        // As in etcd, the data is in the subdirectory `member`.
         config.data_dir = directory.member();
-        // As in etcd, the group's users are the only access control, and the flags alone decide which URLs are exposed.
+        // The node's own access rules are turned off. As in etcd, only the group's users control access, and the listen flags
+        // alone decide which addresses are exposed.
         (config.roles, config.clients) = (Roles::new(), vec!["*".to_owned()]);
         (config.insecure_clients, config.insecure_peers) = (true, true);
         let peer_urls = urls(flags, "listen-peer-urls", PEER_PORT)?;
@@ -93,6 +95,7 @@ impl Setup {
 
     /// Applies the flags that are shared with `serve`. The parser of `serve` reads them, so both modes accept the same values.
     fn apply_serve_flags(&mut self, flags: &Flags) -> Result<(), String> {
+        // Integers are rewritten in decimal, because etcd's flags accept more notations than those of `serve`.
         let to_argument = |name| {
             let text = flags.text(name)?;
             Some(format!(
@@ -206,7 +209,8 @@ impl Setup {
         let retention_text = &history.auto_compaction_retention;
         match history.retention() {
             Ok(retention) => config.retention = retention,
-            // In revision mode, etcd reads a duration's nanoseconds as a number of revisions. No cluster ever has that many.
+            // In revision mode, etcd converts a duration to nanoseconds, and retains that many revisions. No cluster ever has that
+            // many, so nothing is compacted.
             Err(_)
                 if parse_period(retention_text).is_ok()
                     || retention_text.parse::<u64>().is_ok() =>
@@ -261,6 +265,7 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
     policy.cipher_suites = flags.list("cipher-suites");
     policy.clients.common_names = flags.list("client-cert-allowed-cn");
     policy.clients.hosts = flags.list("client-cert-allowed-hostname");
+    // `filters` is true if either of the two lists above restricts the clients.
     if policy.clients.filters() && flags.text("trusted-ca-file").is_none() {
         return Err(
             "--client-cert-allowed-cn and --client-cert-allowed-hostname need --trusted-ca-file"

@@ -30,6 +30,7 @@ pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> 
     while !node.has_failed() {
         tokio::time::sleep(PROBE_PERIOD).await;
     }
+    // The variable is set only after a restart. It is ignored if the node has since run for the whole window.
     let previous_probes = env::var(PROBES_VARIABLE)
         .ok()
         .filter(|_| started.elapsed() < REPEATED_FAILURE_WINDOW);
@@ -51,8 +52,9 @@ pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> 
     required_probes
 }
 
-/// Replaces the process with `exec`, which keeps its id and arguments. The node is not shut down, so it recovers as after a crash.
-/// Returns only on failure.
+/// Restarts the process with `exec`, which keeps the process id and the arguments. Returns only on failure.
+///
+/// The node is not shut down, so it recovers as after a crash. `probes` is the number of probes that this restart required.
 pub(super) fn run(probes: u32) -> io::Error {
     tracing::warn!("the disk works again: the failed node restarts");
     flush_log();

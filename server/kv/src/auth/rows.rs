@@ -1,4 +1,6 @@
-//! The stored format of the auth rules. They are rows of `settings`, whose key is a kind byte followed by a name.
+//! The stored format of a group's users, roles and authentication state.
+//!
+//! These rows belong to the group's `settings`, which hold all state other than keys. A row's key is a kind byte and a name.
 //!
 //! ```text
 //! kind      name      value
@@ -6,8 +8,7 @@
 //! 3 user    its name  the revision at which the password was set, u64 little endian, authpb.User
 //! 4 role    its name  authpb.Role
 //! ```
-//!
-//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options.
+//! The *auth revision* counts the changes of users and roles. The *token key* signs the tokens that clients get at login.
 
 use multiraft_proto::authpb::{self, Role};
 use prost::Message;

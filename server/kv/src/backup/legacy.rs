@@ -5,7 +5,7 @@
 //! data = a group's snapshot in version 1, cut into pieces
 //! end  = the length and the SHA-256 of all data
 //! ```
-//! That release's `Admin.Import` carried the same parts, one in each request.
+//! The `Admin.Import` call of the first release carried the same parts, one in each request.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -46,8 +46,8 @@ enum Part {
     End(Checksum),
 }
 
-/// The first part of a backup. Its other fields describe the source group, and are skipped: the snapshot repeats those that
-/// matter.
+/// The first part of a backup. The encoded header also describes the source group. Those fields are skipped, because the snapshot
+/// repeats the ones that an import needs.
 #[derive(Clone, PartialEq, Message)]
 struct Header {
     #[prost(uint32, tag = "1")]
@@ -66,12 +66,14 @@ pub struct Checksum {
     pub sha256: Vec<u8>,
 }
 
-/// Whether these bytes are one encoded header part. An etcd snapshot starts with a zero byte, which no message does.
+/// Whether these bytes are one encoded header part. An etcd snapshot never matches: it starts with a zero byte, which is not a
+/// valid protobuf tag.
 pub fn is_header(bytes: &[u8]) -> bool {
     Envelope::decode(bytes).is_ok_and(|envelope| matches!(envelope.part, Some(Part::Header(_))))
 }
 
-/// Reads a backup, and writes the initial state of a new group to `out`. `bump` is as in [`import`](super::import).
+/// Reads a backup, and writes the initial state of a new group to `out`. `bump` is added to the revision, as in
+/// [`import`](super::import).
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or the I/O error of `file` or `out`.
@@ -85,7 +87,7 @@ pub fn import(
     import_bumped(file, Bump { amount, least }, out)
 }
 
-/// Works like [`import`], with a lower bound for the revision that is raised ("bumped").
+/// Works like [`import`], but `bump` also has a lower bound for the revision to which its amount is added.
 #[doc(hidden)]
 pub fn import_bumped(
     file: impl Read,
@@ -122,7 +124,7 @@ struct Data<R> {
 
 impl<R: Read> Data<R> {
     fn open(mut file: R) -> io::Result<Self> {
-        if take(&mut file, MAGIC.len())? != MAGIC {
+        if read_bytes(&mut file, MAGIC.len())? != MAGIC {
             return Err(damaged("it does not start with MRBACKUP"));
         }
         match read_part(&mut file)? {
@@ -179,18 +181,18 @@ impl<R: Read> SnapshotIn for Data<R> {
 }
 
 fn read_part(file: &mut impl Read) -> io::Result<Part> {
-    let length = take(file, size_of::<u32>())?.try_into();
+    let length = read_bytes(file, size_of::<u32>())?.try_into();
     let length = u32::from_le_bytes(length.expect("four bytes were taken")) as usize;
     if length > MAX_PART_BYTES {
         return Err(damaged("a part is too long"));
     }
-    let envelope = Envelope::decode(take(file, length)?.as_slice()).ok();
+    let envelope = Envelope::decode(read_bytes(file, length)?.as_slice()).ok();
     let part = envelope.and_then(|envelope| envelope.part);
     part.ok_or_else(|| damaged("a part does not decode"))
 }
 
 /// Reads exactly `length` bytes.
-fn take(file: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
+fn read_bytes(file: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if file.take(length as u64).read_to_end(&mut bytes)? < length {
         return Err(damaged("it ends too early"));

@@ -8,7 +8,7 @@ use multiraft_engine::types::GroupId;
 
 use super::KvMachine;
 
-/// A batch of entries that takes longer counts as slow, as an entry does in etcd.
+/// A batch of entries counts as slow if applying it takes longer than this. etcd uses the same limit for one entry.
 pub(super) const SLOW_APPLY: Duration = Duration::from_millis(100);
 
 /// A group's operation counters. They start at zero when its state is opened.
@@ -28,11 +28,12 @@ pub struct Figures {
     /// The number of keys, including deleted ones until their compaction; `None` if the index is not in memory.
     pub keys: Option<u64>,
     pub revision: i64,
+    /// The revision of the last compaction, which is the oldest readable one.
     pub compacted: i64,
 }
 
 impl KvMachine {
-    /// Returns a group's statistics. Waits at most a second while the group is being changed.
+    /// Returns a group's statistics. Returns `None` if its state is not available, or stays locked for a second.
     #[doc(hidden)]
     pub fn figures(&self, id: GroupId) -> Option<Figures> {
         let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;

@@ -75,7 +75,8 @@ impl Jobs {
     }
 }
 
-/// Calls `work` for all groups on several threads, so that the file system can combine their syncs. Returns the first error.
+/// Calls `work` for all groups on several threads, so that the file system can combine the threads' `fsync` calls. Returns the
+/// first error.
 pub(super) fn for_each<E: Send>(
     groups: &[GroupId],
     work: impl Fn(GroupId) -> Result<(), E> + Sync,

@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
-//! A property test of the machine against the reference model: random requests must get the same responses at each revision.
+//! A property test of the key-value state machine: for random requests, it must respond exactly like a simple reference model.
 
 use bytes::Bytes;
 use multiraft_engine::block::EntryKind;
@@ -81,6 +81,7 @@ prop_compose! {
             prev_kv,
             ignore_value,
             ignore_lease,
+            // Only the ids 1 and 2 are used. Higher values make a put without a lease more likely.
             lease: if ignore_lease || lease > 2 { 0 } else { lease },
         }
     }
@@ -227,6 +228,8 @@ fn apply(bench: &mut Bench, model: &mut Model, request: &Request) {
     assert_eq!(bench.request(request.clone()), want, "{request:?}");
 }
 
+/// Compares a range read with the model, on both read paths. `range_now` never blocks, and returns `None` if it would have to.
+/// `range_after` may block.
 fn check_range(bench: &Bench, model: &Model, request: &RangeRequest) {
     let now = bench
         .machine
@@ -254,6 +257,7 @@ fn scaled(revision: i64, share: f64) -> i64 {
 }
 
 fn evict_values(machine: &KvMachine) {
+    // `settle` finishes the background work, which stores all changes.
     super::tests::settle(machine);
     machine.inner.with_loaded(GROUP, |group| {
         group.evict();
@@ -306,6 +310,7 @@ proptest! {
         for revision in 0..=model.revision() + 1 {
             check_range(&bench, &model, &all_at(revision));
         }
+        // `Index::ZERO` means that the reads need not wait for any entry.
         let (_, leases) = bench.machine.leases(GROUP, Index::ZERO).unwrap();
         let keys = |id| bench.machine.lease(GROUP, Index::ZERO, id).unwrap().1.unwrap().keys;
         let leases: Vec<_> = leases.into_iter().map(|id| (id, keys(id))).collect();

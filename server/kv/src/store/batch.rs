@@ -1,8 +1,11 @@
 //! One atomic write of a group's rows, which goes straight into new files of its LSM tree.
 //!
-//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
-//! keys: leases, users, roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions,
-//! checksums and totals. A *lease checkpoint* is a log entry with the ages of the leases, from which the next leader continues.
+//! A batch writes these rows, in this order:
+//!
+//! 1. The *changes*, which are the puts and deletions of keys. A long change is split into a *head* row and a value row.
+//! 2. The *settings*: leases, users, roles, the group's name, alarms and options.
+//! 3. The *lease checkpoint*, which has the ages of the leases, so that the next leader can continue from them.
+//! 4. The *summary*, which has the group's applied index, revisions, checksums and totals.
 
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
 
@@ -71,7 +74,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Deletes a change.
+    /// Deletes the rows of a change that a compaction has dropped.
     pub fn remove_change(&mut self, change: Dropped) -> Result<(), StoreError> {
         self.deleted_bytes += u64::from(change.bytes);
         self.put_raw(&key::change(change.revision, Part::Head), None)?;
@@ -81,12 +84,12 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Writes a setting, or deletes it.
+    /// Writes a setting, or deletes it if `value` is `None`.
     pub fn put_setting(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
         self.put_raw(&key::setting(key), value)
     }
 
-    /// Writes any row, or deletes it.
+    /// Writes a row of any kind, or deletes it if `value` is `None`.
     pub fn put_raw(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
         self.has_long_rows |= value.is_some_and(|value| value.len() >= MAX_INLINE_BYTES);
         let written = match value {
@@ -106,7 +109,9 @@ impl<'a> Batch<'a> {
         self.put_raw(&key::SUMMARY, Some(&summary.encode()))
     }
 
-    /// Commits the batch with the tree's new total of deleted bytes. Returns the bytes that this batch has deleted.
+    /// Commits the batch, and returns the bytes that it has deleted.
+    ///
+    /// The tree stores a running total of deleted bytes for garbage collection. `deleted_before` is that total before this batch.
     pub(super) fn commit(mut self, deleted_before: u64) -> Result<u64, StoreError> {
         let deleted_bytes = self.deleted_bytes;
         let total = (deleted_before + deleted_bytes).to_le_bytes();

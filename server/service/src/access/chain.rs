@@ -3,7 +3,8 @@
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Returns the leaf certificate and one copy of each possible issuer above it. An unparsable chain is returned unchanged.
+/// Returns the leaf certificate, and one copy of each certificate that may be its direct or indirect issuer. An unparsable chain
+/// is returned unchanged.
 pub(crate) fn without_unrelated(chain: &[CertificateDer<'static>]) -> Vec<CertificateDer<'static>> {
     let parsed = chain
         .iter()

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Debug)]
 pub struct ConcurrencyLimit<K = GroupId> {
     limit: usize,
-    /// The semaphores in use. An idle group leaves only a dead entry, which is removed when the map would otherwise grow.
+    /// The semaphores in use. An idle group leaves a dangling `Weak`, which is removed when the map would otherwise grow.
     semaphores: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_group_waits_for_its_own_turns_alone() {
+    async fn a_group_at_its_limit_does_not_block_other_groups() {
         let semaphore = ConcurrencyLimit::new(2);
         let first = semaphore.take(GroupId(1)).await;
         let _second = semaphore.take(GroupId(1)).await;
@@ -72,13 +72,14 @@ mod tests {
         for group in 2..1000 {
             drop(semaphore.take(GroupId(group)).await);
         }
+        // The entries of the idle groups were removed.
         assert!(semaphore.semaphores.lock().len() < 100, "they have ended");
         drop(first);
         assert!(matches!(third.poll(&mut context), Poll::Ready(_)));
     }
 
     #[test]
-    fn a_refusal_leaves_the_only_turn_with_its_holder() {
+    fn a_failed_try_take_does_not_release_the_held_permit() {
         let semaphore = ConcurrencyLimit::new(1);
         let first = semaphore.try_take(GroupId(7));
         assert!(first.is_some());

@@ -45,7 +45,7 @@ impl Scanner {
         }
     }
 
-    /// Advances `bytes` past the next header and returns it. Returns `None` if the bytes end first.
+    /// Advances `bytes` past the next frame header, and returns that header. Returns `None` if the bytes end first.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Option<Head> {
         let skipped = bytes.len().min(self.bytes_to_skip);
         self.bytes_to_skip -= skipped;

@@ -1,10 +1,10 @@
 //! Tracks the groups that must refuse new data, because a node with one of their replicas is short of memory.
 //!
-//! Such a restriction is called a stop. It is checked before a request is proposed, and every committed entry is still applied,
+//! Such a restriction is called a *stop*. Stops are checked before a request is proposed. Every committed entry is still applied,
 //! so replicas cannot diverge.
 //!
-//! A node also enforces the stops that its peers announce. Otherwise: 1. puts enter at a node with free memory; 2. a fuller node
-//! must apply them; 3. the kernel kills that node, with all its groups.
+//! A node sends its stops to its peers in *notices*, and the peers enforce them too. Otherwise: 1. a node with free memory
+//! accepts puts; 2. a node without free memory must apply them; 3. the kernel kills that node, with all its groups.
 
 pub(crate) mod policy;
 
@@ -17,12 +17,13 @@ use parking_lot::{RwLock, RwLockReadGuard};
 
 use self::policy::{Stop, Stops, Verdict};
 
-/// How long a peer's notice stays valid. The time is long enough to cover a restart of the peer, and ends if the peer stays down.
+/// How long a peer's notice stays valid. A notice outlasts a restart of its sender, but expires if the sender stays down.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The stops that this node has decided, and those that its peers have announced.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
+    /// The stops and the warning that follow from this node's own memory usage.
     own: RwLock<Verdict>,
     /// The stops of each peer that has any, with the time of its last notice.
     notices: RwLock<BTreeMap<NodeId, (Instant, Stops)>>,
@@ -96,6 +97,7 @@ fn the_strictest_notice_holds_until_it_is_withdrawn_or_expires() {
     let now = Instant::now();
     let group = GroupId(7);
     let [first, second] = [1, 2].map(|id| NodeId::new(id).expect("not zero"));
+    // Delivers a notice, and returns whether it has changed the set of groups that its sender stops.
     let changes = |from, ids, stops| growth.on_notice(now, from, ids, stops).is_some();
     assert!(changes(first, 0..=9, [(group, Stop::All)].into()));
     assert!(!changes(first, 0..=9, [(group, Stop::All)].into()));

@@ -1,7 +1,10 @@
-//! The rate limit of a group or of a client address: a token bucket for each lane (class of work), and the recent load.
+//! The rate limit of a group or of a client address. Each *lane* (class of work) has its own token bucket.
 //!
-//! Work is charged in full, even beyond the bucket's burst. The lane is then in debt, and further requests wait until the rate
-//! has covered that debt.
+//! Work is measured in request units. One unit is about the cost of a small put. The rate is the lower of two values: the
+//! configured *quota*, and the node-wide *ceiling* that applies while the node is saturated. Without either, nothing waits.
+//!
+//! Work is charged in full, even beyond the bucket's burst size. The lane is then in *debt*, and further requests wait until the
+//! bucket's refill has covered that debt.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -16,13 +19,13 @@ use super::fairness::Fairness;
 
 /// Interval at which a waiting request checks whether its rate has risen.
 const RECHECK_SECONDS: f64 = 0.1;
-/// Throttled requests are released together at this interval. One by one, each would need its own Raft round, at
-/// ten times the cost.
+/// Throttled requests are released together at this interval. If they were released one by one, each would need its own Raft
+/// round, which costs ten times as much.
 const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, blocks its group for at most this many seconds.
 const MAX_DEBT_SECONDS: f64 = 5.0;
-/// A group counts as throttled for this long after a request has waited. Its state is dropped after ten times as
-/// long without work.
+/// A group counts as throttled for this long after a request has waited. Its rate limit is dropped after ten such windows without
+/// any work.
 const THROTTLED_WINDOW: Duration = Duration::from_secs(2);
 
 /// A class of work with its own token bucket.
@@ -63,11 +66,11 @@ const LANES: usize = Lane::Background as usize + 1;
 /// The rate limit of one group or client address, with a token bucket for each [`Lane`].
 #[derive(Debug)]
 pub struct RateLimit {
-    /// The node-wide ceiling on all rates, which applies while the node is saturated.
+    /// The source of the node-wide ceiling.
     fairness: Arc<Fairness>,
     /// The configured rate in units per second, or zero if there is none.
     quota: AtomicU32,
-    /// The requests of a lane wait in the order of their arrival.
+    /// One fair lock for each lane, which makes its requests wait in the order of their arrival.
     queues: [Arc<tokio::sync::Mutex<()>>; LANES],
     usage: Mutex<Usage>,
 }
@@ -101,6 +104,7 @@ impl Usage {
     fn refill(&mut self, now: Instant, rate: Option<f64>) {
         let seconds = (now - self.updated_at).as_secs_f64();
         for used in &mut self.used {
+            // The `min` caps the usage at one second of burst plus the maximum debt.
             *used = rate.map_or(0.0, |rate| {
                 (used.min(rate * (1.0 + MAX_DEBT_SECONDS)) - rate * seconds).max(0.0)
             });
@@ -151,8 +155,8 @@ impl RateLimit {
     fn seconds_in_debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
         let rate = self.refill(&mut usage)?;
-        // The burst is one second of the configured rate. Under a ceiling the guaranteed rate caps it, so that a rising ceiling
-        // does not release a flood.
+        // The burst is one second of the rate. While a ceiling applies, the burst is capped at the guaranteed rate (the lowest
+        // possible ceiling), so that a rising ceiling does not release a flood of requests.
         let burst = if self.fairness.ceiling().is_some() {
             // The burst must cover the longest sleep of a waiting request. A smaller burst would lower the effective rate.
             rate.min(self.fairness.guaranteed().into())
@@ -162,12 +166,13 @@ impl RateLimit {
         };
         let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
         usage.throttled[lane] = Some(usage.updated_at);
+        // A group that has to wait wants at least its full rate, even if its measured load is lower.
         self.fairness.on_load(usage.load.max(rate));
         Some(seconds)
     }
 
-    /// Waits until a lane is out of debt. If the lane is throttled, returns a guard that blocks the next request
-    /// until it is dropped.
+    /// Waits until a lane is out of debt. If the lane is throttled, returns its queue's guard. The next request waits until that
+    /// guard is dropped, so the caller can charge its cost first.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
         self.wait_by_index(lane as usize).await
     }

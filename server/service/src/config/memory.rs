@@ -1,4 +1,9 @@
 //! Divides `--memory` among the node's indexes, caches and buffers.
+//!
+//! An *index* is a group's in-memory map of its keys. Indexes grow with the data, so the budgets are recomputed as they grow.
+//!
+//! Responses (`answer` in flag and field names) have a main budget. A single response that is too large for it uses a second
+//! budget, `large_response`.
 
 use super::{ClientLimits, NodeSettings};
 
@@ -6,11 +11,12 @@ use super::{ClientLimits, NodeSettings};
 pub(super) const MIN_BYTES: u64 = 128 << 20;
 /// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
 pub(crate) const BASE_BYTES: u64 = 80 << 20;
-/// An open call takes about 8 KiB, so by default all calls may take a quarter of the memory.
+/// The memory limit is divided by this to get the default number of calls. An open call takes about 8 KiB, so all calls together
+/// may take a quarter of the memory.
 const MEMORY_PER_CALL: u64 = 32 << 10;
-/// A buffer must hold several requests of the largest size.
+/// The smallest default size of a buffer. A buffer must hold several requests of the largest size.
 const MIN_BUFFER_BYTES: u64 = 16 << 20;
-/// The default of each buffer that has a flag of its own.
+/// The largest default size of each buffer that has its own flag.
 const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
 /// The largest message that gRPC libraries accept.
 const MAX_RESPONSE_BYTES: u64 = (2 << 30) - 1;
@@ -29,10 +35,11 @@ pub(crate) struct MemoryShares {
     pub applying: usize,
     /// Writes that await their result (`--queue-size`).
     pub proposals: usize,
+    /// The limits for clients, including the main budgets for requests and responses.
     pub clients: ClientLimits,
-    /// The limit for a single response that exceeds the budget in `clients`. A response takes twice its size while it is encoded.
+    /// The size limit for one response that exceeds the main budget.
     pub large_response: usize,
-    /// The bytes that such a large response also takes from the budget in `clients`. It is 0 if the memory suffices for both.
+    /// The bytes that a large response also reserves in the main budget. It is 0 if the memory suffices for both budgets.
     pub large_deposit: usize,
 }
 
@@ -50,7 +57,7 @@ impl MemoryShares {
         let total = settings.memory.unwrap_or_else(default_total).max(MIN_BYTES);
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let limit = machine_bytes.unwrap_or(u64::MAX);
-        // A smaller buffer refuses requests, so by default the buffers get all memory that is not in use.
+        // A small buffer makes the node refuse requests. Without `--memory`, the buffers therefore share all unused memory.
         // A response takes twice its size while it is encoded.
         let unused = limit.saturating_sub(BASE_BYTES + index_bytes);
         let for_responses = match settings.memory {
@@ -71,8 +78,9 @@ impl MemoryShares {
         } else {
             limits.calls
         };
-        // With up to 2 GiB in total, the other buffers leave slightly less than an eighth unused.
+        // Up to a total of 2 GiB, the other budgets leave slightly less than an eighth unassigned. A large response may use it.
         let spare = total / 8 - (4 << 20);
+        // The spare memory helps only if it exceeds three quarters of the main budget, which one response may take anyway.
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
         let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
@@ -80,7 +88,7 @@ impl MemoryShares {
             settings.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_response_budget_lowered {
             let max = DEFAULT_BUFFER_BYTES * 3 / 4;
-            // A range over many small keys takes memory in proportion to their index.
+            // A range read over many small keys needs working memory in proportion to the size of their index.
             let free_for_range = unused.saturating_sub(index_bytes);
             // The response may take two fifths of the rest, which is four fifths while it is encoded.
             (to_usize(max.min(free_for_range / 5 * 2)), answer_bytes / 2)
@@ -118,8 +126,9 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn default_budgets_follow_the_memory_that_the_indexes_leave() {
+    fn default_budgets_shrink_as_the_indexes_grow() {
         let settings = NodeSettings::default();
+        // `want` is the response budget in MiB, the request budget in MiB, and the number of calls.
         for (limit_mib, index_mib, want) in [
             (64, 0, (16, 16, 2048)),
             (384, 0, (101, 50, 12_288)),
@@ -154,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shares_fit_the_limit_and_flags_of_their_own_win() {
+    fn budgets_fit_the_memory_and_explicit_flags_override_them() {
         let mut config = Config::new(NodeId::new(1).expect("not zero"));
         let shares = |config: &Config, memory| {
             MemoryShares::of(

@@ -1,6 +1,8 @@
-//! The directory's view of the cluster, which the console of an enrolled node combines with the nodes' reports.
+//! Supplements the nodes' status reports in the web console with what the directory knows.
 //!
-//! The directory is the group that holds a record of each node and each group.
+//! The *directory* is the cluster's metadata group, which holds a record of each node and each group. A node that belongs to a
+//! directory is *enrolled*, and keeps a local copy of those records. A *survey* adds what the directory's leader has observed
+//! about the nodes.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +14,20 @@ use multiraft_server_cluster::{Catalog, is_directory, is_live};
 use super::diagnosis::is_up;
 use crate::groups::NodeParts;
 
-/// This node's copy of the records, and the observations of the directory's leader (its survey).
+/// The directory's knowledge of the cluster.
 #[derive(Default)]
 pub(super) struct Directory {
+    /// This node's copy of the records.
     pub catalog: Catalog,
     pub survey: SurveyResponse,
 }
 
 impl Directory {
-    /// Returns the local copy of the records, with a survey that is derived from them alone. `None` if the node is not enrolled.
+    /// Returns this node's copy of the records, or `None` if the node is not enrolled. The survey is derived from the records
+    /// alone, without asking the leader.
     pub fn copy(node: &NodeParts) -> Option<Self> {
         let catalog = node.gate.backend().catalog();
+        // Only an enrolled node has a cluster record.
         catalog.cluster()?;
         Some(Self {
             catalog: catalog.clone(),
@@ -47,19 +52,19 @@ impl Directory {
             return self
                 .catalog
                 .directory()
-                .is_none_or(|own| own.group_id != group);
+                .is_none_or(|current| current.group_id != group);
         }
         self.catalog
             .group(group)
             .is_some_and(|record| !is_live(record))
     }
 
-    /// Corrects the reported states of groups by their records.
+    /// Corrects the health that the nodes have reported for each group id, using the groups' records.
     ///
     /// - A group that is gone is left out.
-    /// - A group whose voters are all down has no leader, although no node reports it.
-    /// - A group whose voters are all up counts as healthy while a new replica, which the planner has added, catches up.
-    /// - The survey, not the reports, tells whether the directory has a leader.
+    /// - A group whose voters are all down is shown without a leader, because no node is left to report on it.
+    /// - A group whose voters are all up counts as healthy during a move, although its new replica is still catching up.
+    /// - A report that the directory has no leader is left out, because the survey decides that.
     pub fn correct(&self, reported: Vec<(u32, Health)>, nodes: &[Node]) -> Vec<(u32, Health)> {
         let mut groups: BTreeMap<_, _> = reported.into_iter().collect();
         for record in self.catalog.groups() {
@@ -99,7 +104,8 @@ mod tests {
             node_id: 1,
             ..Node::default()
         }];
-        let (moving, own) = (Some(Move::default()), u32::MAX);
+        // The current directory has the id `u32::MAX`. The id two below it belongs to a directory of another generation.
+        let (moving, current) = (Some(Move::default()), u32::MAX);
         for (id, state, voters, step, reported, want) in [
             (7, Deleted, &[1][..], None, Some(NoLeader), None),
             (7, Active, &[2], None, None, Some(NoLeader)),
@@ -107,9 +113,9 @@ mod tests {
             (7, Active, &[1], moving, Some(Lagging), Some(Healthy)),
             (7, Active, &[1, 2], moving, Some(Degraded), Some(Degraded)),
             (7, Active, &[1], moving, Some(Damaged), Some(Damaged)),
-            (own, Active, &[1], None, Some(Damaged), Some(Damaged)),
-            (own, Active, &[1], None, Some(NoLeader), None),
-            (own - 2, Active, &[1], None, Some(Damaged), None),
+            (current, Active, &[1], None, Some(Damaged), Some(Damaged)),
+            (current, Active, &[1], None, Some(NoLeader), None),
+            (current - 2, Active, &[1], None, Some(Damaged), None),
         ] {
             let case = format!("{id} {state:?} {voters:?} {reported:?}");
             let mut directory = Directory::default();

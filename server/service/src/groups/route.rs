@@ -1,10 +1,15 @@
-//! Finds the group that a request selects: by its metadata, else by the host name that it was sent to, else the default.
+//! Finds the group that a request selects. Its metadata decides first, then the host name to which it was sent. A request that
+//! selects no group goes to the default group.
 //!
 //! ```text
-//! metadata multiraft-group: 7           group 7          multiraft-group: orders     the group with this name
-//! host name g7.localhost:8080           group 7          orders.localhost:8080       the same, below a domain of groups
-//! 127.0.0.1:8080, one.example.com:8080  the default group
+//! metadata multiraft-group: 7         group 7
+//! metadata multiraft-group: orders    the group named "orders"
+//! host g7.localhost:8080              group 7
+//! host orders.localhost:8080          the group named "orders"
+//! host one.example.com:8080           the default group
 //! ```
+//!
+//! A host name selects a group only within a *group domain* (`--group-domain`). In these examples that domain is `localhost`.
 
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::{GROUP_METADATA, GroupRef};
@@ -25,7 +30,7 @@ pub(crate) struct PortGroup(pub GroupId);
 pub struct Routes {
     /// The group for requests that select none.
     pub default: GroupId,
-    /// The domains whose host names select groups, in lowercase.
+    /// The group domains, in lowercase.
     ///
     /// A host name outside these domains may be a node's own name, so it selects the default group.
     /// Within them, an unknown name is refused, because a fallback would write into the wrong group.
@@ -57,10 +62,10 @@ impl Routes {
         Ok(selection.transpose()?.flatten())
     }
 
-    /// Refuses a host name that looks like a group's, but is outside the group domains.
+    /// Refuses a host name that looks like a group id, but is outside the group domains.
     ///
     /// Such a name is ambiguous. `g7.example.com` may be a machine, whose clients want the default group.
-    /// It may also be group 7 on a node that lacks the flag for that domain.
+    /// It may also mean group 7, if the operator forgot `--group-domain` on this node.
     fn check_outside_domains(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
         let looks_like_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();
@@ -86,13 +91,13 @@ impl Routes {
     }
 }
 
-/// Returns the name or id in the `group=` parameter of a page's query.
+/// Returns the group name or id in the `group=` query parameter of a request for an HTTP page.
 pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
     let mut parts = uri.query()?.split('&');
     parts.find_map(|part| part.strip_prefix("group="))
 }
 
-/// Converts the `group=` parameter of a page's query to the metadata that selects a group.
+/// Converts the `group=` query parameter to gRPC metadata, so that an HTTP page selects its group by the same rules as a call.
 pub(crate) fn metadata_of<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
     let mut metadata = MetadataMap::new();
     if let Some(group) = group_in_query(request.uri()) {
@@ -117,7 +122,8 @@ fn strip_domain<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     end.eq_ignore_ascii_case(domain).then_some(name)
 }
 
-/// Stores a request's host name for [`Routes::named`]: `:authority` of HTTP/2, or the `host` header. A gRPC service sees neither.
+/// Copies a request's host name into its extensions for [`Routes::named`]. The name comes from HTTP/2's `:authority` or from the
+/// `host` header, and a gRPC service can read neither.
 pub fn keep_authority<B>(request: &mut http::Request<B>) {
     let header = || request.headers().get(http::header::HOST)?.to_str().ok();
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
@@ -155,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_comes_before_the_host_name() {
+    fn metadata_takes_precedence_over_the_host_name() {
         let name = |name: &str| GroupRef::Name(name.to_owned());
         let id = |id| GroupRef::Id(GroupId(id));
         for (metadata, authority, want) in [
@@ -166,7 +172,7 @@ mod tests {
             (&["4294967295"], None, Some(id(u32::MAX))),
             (&[], Some("g8.groups.example.com:2379"), Some(id(8))),
             (&[], Some("G8.localhost"), Some(id(8))),
-            (&[], Some("g8"), None), // a host of that name
+            (&[], Some("g8"), None), // without a domain, this is a machine's name
             (&[], Some("orders.localhost:7401"), Some(name("orders"))),
             (&[], Some("Orders.Groups.Example.com"), Some(name("orders"))),
             (&[], Some("orders.localhost."), Some(name("orders"))),
@@ -188,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_group_is_refused() {
+    fn a_malformed_or_ambiguous_group_is_refused() {
         for (metadata, authority) in [
             (&[""][..], None),
             (&["0"], None),
@@ -198,7 +204,7 @@ mod tests {
             (&["7", "7"], None),
             (&[], Some("g0.groups.example.com")),
             (&[], Some("g4294967296.localhost")),
-            (&[], Some("g8.example.com")), // a group, or a machine
+            (&[], Some("g8.example.com")), // ambiguous: a group or a machine
             (&[], Some("a_b.localhost")),
             (&[], Some("7.localhost")),
             (&[], Some("one.orders.localhost")),

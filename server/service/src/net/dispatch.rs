@@ -8,16 +8,18 @@
 //! KV calls are the most frequent. They bypass the router and tonic's own server, whose layers would take a quarter of a read's
 //! processor time.
 //!
-//! A node whose log or store has failed keeps its connections, so that an operator can query its status. It
-//! [forwards](crate::net::forward) calls, as it does for any group that it cannot serve. If a call from an official
-//! gRPC library is not forwarded, or no member accepts it, the call ends with `REFUSED_STREAM`. Those libraries
-//! then retry once on another connection.
+//! A call that this node cannot serve is [forwarded](crate::net::forward) to a member of its group. Forwarded calls travel on a
+//! *tunnel*, which is a connection between two nodes that many clients share.
 //!
-//! The dispatcher resolves a call's group, name and credentials once, and the counters, the route and the handler share the
-//! result (`groups/gate/call.rs`). They are resolved again if the call has waited since, or comes from a peer.
+//! A node whose log or store has failed forwards calls too, and keeps its connections so that an operator can query its status.
+//! If such a node cannot forward a call from an official gRPC library, the call ends with `REFUSED_STREAM`. Those libraries then
+//! retry once on another connection.
 //!
-//! A tunnel is a peer's connection for forwarded calls. A connection's balance is the credit that limits its frames (see
-//! [`crate::admission::address`]).
+//! The dispatcher resolves a call's group and credentials once. The metrics, the routing and the handler share the result
+//! (`groups/gate/call.rs`). A call is resolved again if it has had to wait, or if a peer has forwarded it.
+//!
+//! Each connection has a credit *balance*. Work that no group pays for lowers it, and a connection is not read while its balance
+//! is negative (see [`crate::admission::address`]).
 
 mod responses;
 
@@ -103,9 +105,9 @@ pub(crate) struct Dispatcher<K> {
     pub failed: Gauge,
     /// The access rules, or `None` if clients are not authenticated.
     pub access: Option<SharedAccess>,
-    /// The host name routes, used to choose among the endpoints in a legacy authority.
+    /// The rules that map host names to groups. They choose one host if an old client lists several in its `:authority`.
     pub routes: Option<Routes>,
-    /// If this is `None`, no call is forwarded, and no tunnel (a peer's connection for forwarded calls) is accepted.
+    /// Forwards calls to other nodes. If it is `None`, no call is forwarded, and no tunnel is accepted.
     pub forwarder: Option<Arc<Forwarder>>,
 }
 
@@ -125,7 +127,8 @@ impl<K: DirectKvService> Dispatcher<K> {
         let (call, resolved) = self.begin(&mut request, method, &open);
         let timeout = convert::timeout(request.headers()).filter(|_| is_grpc_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
-        // A data call with a single request is charged to its group. A request for an HTTP page is charged like a failed call.
+        // The outcome decides how the call affects the connection's balance. A data call with a single request is paid for by its
+        // group. A request for an HTTP page costs as much as a failed call.
         let outcome = match is_grpc_call {
             true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
             true => Outcome::Served,
@@ -133,7 +136,8 @@ impl<K: DirectKvService> Dispatcher<K> {
         };
         let client_retries =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
-        let may_retry = client_retries && method.kind != Kind::Recipe; // a lock or an election may have entered its queue
+        // A lock or election call (`Recipe`) is not retried, because its first attempt may already have joined the wait queue.
+        let may_retry = client_retries && method.kind != Kind::Recipe;
         let is_unary_kv_call =
             is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let kv_service = self.kv_service.as_ref();
@@ -162,6 +166,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         let reply: BoxFuture<_, _> = match admitted {
             Ok((request, Target::Local)) => serve(request),
             Ok((request, Target::LocalForPeer(forwarder, group))) => {
+                // The call fails early if the replica becomes unable to serve it, so that the peer can try another member.
                 serve_until_abandoned(serve(request), forwarder, group, method)
             }
             Ok((request, Target::Forward(forwarder, destination))) => {
@@ -196,7 +201,7 @@ impl<K: DirectKvService> Dispatcher<K> {
                 Box::pin(async { Ok(refusal) })
             }
         };
-        // A forwarded call skips the wait for this node's startup, because the peer must learn at once that it is declined.
+        // A call from a peer does not wait for this node's startup, because the peer must learn at once that it is declined.
         let reply = if client.is_tunnel {
             reply
         } else {
@@ -262,6 +267,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         }
         keep_authority(request);
         let routes = self.routes.as_ref();
+        // Some old clients send an invalid `:authority`, which the connection has escaped. `restore` extracts the host from it.
         routes.map_or(Ok(()), |routes| authority::restore(request, routes))
     }
 
@@ -303,7 +309,7 @@ impl<K: DirectKvService> Dispatcher<K> {
 /// Where a request is served.
 enum Target {
     Local,
-    /// On this node, for a peer that forwarded the call and can try other members.
+    /// On this node, for a peer that has forwarded the call. The peer can try other members if this one fails.
     LocalForPeer(Arc<Forwarder>, GroupId),
     Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
     Refuse(Status),
@@ -325,13 +331,13 @@ struct ResponseFuture {
     call: Option<Call>,
     /// The call's resolved group and credentials. They are valid until the call first waits.
     resolved: Option<Arc<ResolvedCall>>,
-    /// The call's share of its connection's budgets.
+    /// The call's reservations in its connection's budgets.
     open: Option<Arc<OpenCall>>,
     /// The client's deadline. The node enforces it too, because a lost connection may never deliver the cancellation.
     deadline: Option<Pin<Box<Sleep>>>,
     /// Whether the call belongs to the Node API, which reports timeouts differently from etcd's API.
     is_node_api: bool,
-    /// The outcome for the connection's balance, unless the response has an error code.
+    /// How the call affects the connection's balance. An error code in the response overrides it.
     outcome: Outcome,
     /// Whether the node has failed, and refuses the call without running it.
     is_refused: bool,
@@ -362,11 +368,13 @@ impl Future for ResponseFuture {
             }
             (Poll::Pending, None) => return Poll::Pending,
         };
-        // The group has moved to other nodes, so make the client retry. Otherwise every third write to three
-        // endpoints would fail.
+        // `ELSEWHERE` marks a call that had no effect, and that another node can serve. A refused stream makes the client's
+        // library retry it. Otherwise a client that balances over three endpoints would see every third write fail.
         if self.may_retry && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
+        // Each `follow` wraps the response: the first to count its final status, the second to keep the call's reservations
+        // until the response is sent.
         let mut response = match self.call.take() {
             Some(call) => call.follow(response),
             None => response,
@@ -385,7 +393,7 @@ struct Client<K> {
     /// The client's identity.
     principal: Arc<Principal>,
     from: SocketAddr,
-    /// The group to whose own port the client has connected.
+    /// The group that the port is dedicated to, if any.
     group: Option<GroupId>,
     /// The kinds of request that the listen address serves.
     protocols: Protocols,
@@ -394,13 +402,13 @@ struct Client<K> {
     batches: Arc<Batches>,
     /// The client's certificate chain, which forwarded calls carry.
     chain: Arc<[CertificateDer<'static>]>,
-    /// Whether a peer forwards calls on this connection. Each request then has its own client, which the forwarder identifies.
+    /// Whether the connection is a tunnel. Each request then comes from a different client, which the forwarder identifies.
     is_tunnel: bool,
 }
 
 impl<K> Client<K> {
-    /// Opens a call, and returns it with its client's address. A forwarded call is charged to that address, and not
-    /// to the peer's.
+    /// Registers a new call in the budgets, and returns it with its client's address. A forwarded call is charged to the original
+    /// client's address, not to the peer's.
     fn open(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
         let origin = self.is_tunnel.then(|| forward::client_address(headers));
         let Some(from) = origin.flatten() else {
@@ -420,6 +428,7 @@ impl<K: DirectKvService> hyper::service::Service<Request<Incoming>> for Client<K
     type Future = future::MapOk<Responding, fn(Response<Body>) -> Response<Body>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
+        // `track` records whether the client keeps reading a large response.
         self.respond(request).map_ok(progress::track)
     }
 }
@@ -452,6 +461,8 @@ impl<K: DirectKvService> Client<K> {
                 Box::pin(async { Ok(endpoint.respond(reply.await?).await) })
             }
             Some(Err(status)) => {
+                // The refusal is charged to the connection as a call of an unknown method. `false` selects the error format of a
+                // call that is not a stream.
                 let refusal = self
                     .usage
                     .open(Method::of(""))
@@ -467,7 +478,7 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
-        // This timer also runs between two requests. `ConnectionUsage::monitor` closes idle connections.
+        // This timeout is off because it would also run between requests. `ConnectionUsage::monitor` closes idle connections.
         .header_read_timeout(None)
         .max_buf_size(HEAD_BYTES);
     builder
@@ -477,12 +488,12 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
         .max_pending_accept_reset_streams(BATCH_FRAMES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
-    // Many clients share a tunnel, and the peer applies these limits to each of them.
+    // A tunnel gets higher limits, because many clients share it. The forwarding node applies the normal limits to each client.
     let mut for_tunnels = builder.clone();
     for_tunnels
         .http2()
         .max_concurrent_streams(u32::MAX)
-        // The limit also bounds the encoded head, and Huffman's code takes up to 30 bits for a byte.
+        // The limit also applies to the encoded headers, and HPACK's Huffman code takes up to 30 bits for one byte.
         .max_header_list_size(4 * crate::cluster::links::LARGE_HEAD_BYTES)
         .initial_connection_window_size(u32::MAX >> 1)
         .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
@@ -504,16 +515,19 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     let mut shutdown = pin!(shutdown);
     let mut clients = JoinSet::new(); // aborting this task aborts all connections
     loop {
+        // A client's connection holds a `slot` of the listener's connection limit. A tunnel holds none.
         let (mut connection, slot) = tokio::select! {
             () = &mut shutdown => break,
             Some(_) = clients.join_next() => continue,
             (connection, slot) = port.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
+        // These futures, and `access_lost`, `revocation` and `monitor` below, complete when the connection must be closed.
         let certificate_invalid = port.certificate_invalid(&connection);
         let closed = Box::pin(connection.options.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
+        // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
         connection.pace(Arc::clone(&batches));
         let client = Client {
             dispatcher: Arc::clone(&dispatcher),
@@ -532,6 +546,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         let is_tunnel = client.is_tunnel;
         if !is_tunnel {
             let tenants = Arc::clone(&dispatcher.admission.tenants);
+            // Received frames are charged to the connection's balance.
             connection.meter(Arc::clone(&client.usage.balance), tenants);
         }
         let access_lost = Arc::clone(&client.principal).access_lost();
@@ -546,9 +561,9 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
-        // Combines the connection's small writes.
+        // The cork combines the connection's small writes into larger ones.
         let (connection, cork) = Corked::pair(connection);
-        // Box these futures. An async block would store each of them twice for the whole connection: as captured, and as pinned.
+        // The futures are boxed to save memory. An async block would store each of them twice: once captured, and once pinned.
         let http_connection = builder.serve_connection(TokioIo::new(connection), client);
         let mut http_connection = Box::pin(http_connection.into_owned());
         let (certificate_invalid, access_lost, monitor) = (
@@ -556,7 +571,8 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Box::pin(access_lost),
             Box::pin(monitor),
         );
-        // `Ok(None)` means that the node is stopping. `when_woken` polls these rare events only when one of them has fired.
+        // The signal is `Err` if the client has lost access, `Ok(Some(_))` if the monitor closes the connection, and `Ok(None)` if
+        // the node is stopping. `when_woken` polls these rare events only when one of them has fired.
         let close_signal = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Err("its certificate has expired, or is revoked"),
@@ -590,6 +606,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
                 tracing::debug!(error, "a client's connection has failed");
             }
         };
+        // The two wrappers run on each poll: one flushes the combined writes, and the other admits the next batch of frames.
         clients.spawn(cork.drive(batches.drive(serving)));
     }
     drop((port, tunnels));
@@ -614,6 +631,7 @@ mod tests {
             .resolve(request.metadata(), request.extensions(), || {})
             .unwrap();
         request.extensions_mut().insert(Arc::clone(&resolved));
+        // The port now selects another group. The handler sees that group only once the cached resolution has expired.
         request.extensions_mut().insert(PortGroup(GROUPS[1]));
         let reply = Box::pin(async move {
             assert_eq!(gate.sender(&request).unwrap().0, GROUPS[0]);
@@ -636,7 +654,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_ends_when_its_caller_waits_no_longer() {
+    async fn a_call_times_out_at_the_clients_deadline() {
         let responding = |reply, millis, is_node_api| ResponseFuture {
             reply,
             call: None,
@@ -648,7 +666,7 @@ mod tests {
             is_refused: false,
             may_retry: false,
         };
-        // etcd's clients repeat a write after any response other than the second one.
+        // etcd's API must return etcd's own timeout error. After any other error, etcd's clients repeat the write.
         for (is_node_api, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {
             let never = Box::pin(std::future::pending());
             let ended = responding(never, 1, is_node_api).await.unwrap();

@@ -1,4 +1,7 @@
 //! Changes a group's membership at an operator's request, and recovers a group that has lost its quorum.
+//!
+//! A *witness* is a member that votes, but stores no data. In a managed cluster, the *directory* (the metadata group) keeps a
+//! record of each group. `self.agent` is this node's link to the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -182,7 +185,7 @@ impl Operations {
                 if let (OnRefusal::Fail(message), MAX_REFUSALS) = (on_refusal, refusals) {
                     return Err(Status::failed_precondition(message));
                 }
-                // Pinning stops the cluster's planner from choosing the members, which would undo this change.
+                // The group is pinned to its members first. Otherwise the cluster's automatic placement would undo this change.
                 self.agent.pin(group).await?;
                 let wanted = ConfChange {
                     expected: Some(membership.index),
@@ -234,6 +237,7 @@ impl Operations {
             &replica,
             &survivors,
         )?;
+        // The directory may refuse the recovery too.
         self.agent.check_recovery(group, request.survivors).await?;
         let started = self
             .node
@@ -246,7 +250,9 @@ impl Operations {
                 && status.membership.joint.is_none()
                 && status.membership.members.keys().eq(&survivors)
         };
+        // A replica that gives up the recovery becomes a follower again.
         let has_ended = |status: &GroupStatus| is_done(status) || status.role == RoleName::Follower;
+        // The recovery is already running, so the request is empty, and the call only polls the status.
         let status = self.request_until(group, || {}, has_ended).await?;
         if !is_done(&status) {
             return Err(Status::unavailable(format!(
@@ -254,6 +260,7 @@ impl Operations {
                  that has refused or is silent. Start that node, recover there if its log is more complete, or leave it out"
             )));
         }
+        // Waits briefly until the directory's record of the group lists only the survivors.
         self.agent.await_members(group, &survivors).await;
         Ok(RecoverQuorumResponse {
             term: status.term.0,
@@ -266,7 +273,7 @@ fn single_change(change: Change) -> ConfChange {
     ConfChange::new(Transition::Auto, vec![change])
 }
 
-/// Returns the candidate with the highest match index. Only the leader knows those indexes, so any other node picks the first.
+/// Returns the successor with the highest match index. Only the leader knows those indexes, so any other node picks the first.
 pub(super) fn best_successor(status: &GroupStatus, successors: &[NodeId]) -> Option<NodeId> {
     let matched = |id: &NodeId| {
         let follower = status.followers.iter().find(|f| f.node == *id);

@@ -20,7 +20,7 @@ const GROUP_PERIOD: Duration = Duration::from_millis(250);
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A write through the log. Holds the name of the call.
+    /// A write through the log, with the name of its call.
     Write(&'static str),
     /// A lease renewal.
     Renewal,
@@ -45,7 +45,7 @@ struct Recent {
     served: Served,
     /// The slow requests with their end times, the newest first.
     slow: VecDeque<(Instant, SlowRequest)>,
-    /// The number of entries at the front of `slow` that have not been exported yet.
+    /// The number of entries at the front of `slow` that have not been exported to OpenTelemetry yet.
     unexported_count: usize,
 }
 
@@ -80,7 +80,7 @@ impl Traces {
         self.recent.lock().threshold = Some(threshold).filter(|time| !time.is_zero());
     }
 
-    /// Counts a finished request, and keeps its trace if it was slow.
+    /// Counts a finished request, and keeps its trace if it was slow. `timeline` has the time at which each stage ended.
     pub(crate) fn record(
         &self,
         group: GroupId,
@@ -115,7 +115,7 @@ impl Traces {
         let stages = timeline.stages(end).into_iter();
         let request = SlowRequest {
             begin_micros: micros(now.saturating_sub(time)),
-            node_id: 0,
+            node_id: 0, // the console fills this in
             group_id: group.0,
             call: call.to_owned(),
             has_failed,
@@ -141,7 +141,7 @@ impl Traces {
         self.recent.lock().newest(limit)
     }
 
-    /// Returns the slow requests that were recorded since the previous call.
+    /// Returns the slow requests that were recorded since the previous call, for the OpenTelemetry exporter.
     fn take_new(&self) -> Vec<SlowRequest> {
         let mut recent = self.recent.lock();
         let count = std::mem::take(&mut recent.unexported_count);

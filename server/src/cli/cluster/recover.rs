@@ -48,6 +48,7 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         );
         return print_changed(what, json, &changed, &text);
     }
+    // The warning lists the groups that have no quorum without the lost nodes.
     consent::warn(&consent::retirement_risks(&directory, &plan.lost).await?);
     let fields = json!({"survivors": plan.survivors, "lostNodes": plan.lost, "code": plan.code});
     let text = format!(

@@ -1,12 +1,14 @@
 //! Decides whether a group's quorum has disk space for new data.
 //!
-//! A node whose disk is nearly full sends its peers a notice, so that each member can refuse puts locally. Otherwise: 1. the
-//! leader has more free space than a follower that the quorum needs; 2. puts use up the space that this follower reserves for
-//! deletions; 3. no deletion can commit any more.
+//! A node is *full* when its disk has only the *reserve* left, which is the space that is kept for deletions. A full node sends
+//! its peers a *notice*, so that each member can refuse puts locally. Otherwise: 1. the leader has more free space than a follower
+//! that the quorum needs; 2. puts use up that follower's reserve; 3. no deletion can commit any more.
 //!
-//! Only a leader knows which connected voters acknowledge entries, so its notice also lists the groups that need a full voter.
-//! The puts of other groups would use up the reserve too. A full node that some group needs therefore declines (rejects the
-//! entries of) the groups that have a quorum without it.
+//! Only a leader knows which voters acknowledge entries. Its notice therefore also lists the groups whose quorum needs a full
+//! voter.
+//!
+//! Groups that have a quorum without the full node keep accepting puts, which would use up its reserve too. If any group needs
+//! the full node, that node therefore *declines* the other groups: it rejects their entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,7 +88,7 @@ pub(super) struct FullDisks {
     own: Notice,
     /// The peers' notices that report a lack of space, with their times of arrival.
     received: BTreeMap<NodeId, (Duration, Notice)>,
-    /// The last notice that was sent to each peer, if it reported a lack of space.
+    /// The last notice that was sent to each peer, with the time of sending. Only notices that report a lack of space are kept.
     sent: BTreeMap<NodeId, (Duration, Notice)>,
     /// The peers to which a notice is in flight.
     sending: BTreeSet<NodeId>,
@@ -105,16 +107,17 @@ impl FullDisks {
         notice.merge_part(part);
     }
 
+    /// Records that a notice to `peer` is no longer in flight.
     pub fn on_notified(&mut self, peer: NodeId) {
         self.sending.remove(&peer);
     }
 
-    /// Updates the verdicts about full disks, and sends this node's notice. `visited` has the replication progress of all led
-    /// groups, if it has just been read.
+    /// Fills in `verdicts`, the conclusions of the health checks, and sends this node's notice. `led_groups` has the replication
+    /// progress of all groups that this node leads, or is `None` if that progress was not read in this step.
     pub fn step(
         &mut self,
         context: StepContext,
-        visited: Option<&[LedGroup]>,
+        led_groups: Option<&[LedGroup]>,
         progress: &Progress,
         verdicts: &mut Verdicts,
         actions: &mut Vec<Action>,
@@ -137,12 +140,12 @@ impl FullDisks {
             .extend(self.own.lacks_room.then_some(node));
 
         // When no disk is full, evaluating an empty list of groups clears the state of an earlier shortage.
-        let visited = if verdicts.full_nodes.is_empty() {
+        let led_groups = if verdicts.full_nodes.is_empty() {
             Some(&[][..])
         } else {
-            visited
+            led_groups
         };
-        if let Some(led) = visited {
+        if let Some(led) = led_groups {
             self.evaluate_groups(context, led, progress, verdicts, actions);
         }
         verdicts
@@ -153,7 +156,7 @@ impl FullDisks {
         self.notify(context, actions);
     }
 
-    /// Finds the led groups that need a full voter, and declines the groups that have a quorum without this node.
+    /// Finds the groups led by this node that need a full voter, and declines the groups that have a quorum without this node.
     fn evaluate_groups(
         &mut self,
         context: StepContext,
@@ -221,12 +224,12 @@ impl FullDisks {
             let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
             self.own.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
         };
-        // The directory is never declined, because it may use the reserve.
-        let tenants = lookups
+        // The directory (the cluster's metadata group) may always use the reserve, so it is never declined.
+        let user_groups = lookups
             .groups()
             .into_iter()
             .filter(|group| !is_directory(group.0));
-        tenants.partition(needs_reserve)
+        user_groups.partition(needs_reserve)
     }
 
     /// Sends the notice after each change, and repeats it while space is lacking. A slow peer does not delay the others.
@@ -263,7 +266,8 @@ fn working_followers(led: &LedGroup, progress: &Progress) -> impl Iterator<Item 
         .filter(|node| !progress.stands_still(led.group, *node))
 }
 
-/// Whether the `live` voters can commit, but not without the `full` ones. A group without any quorum has another error.
+/// Whether the `live` voters can commit, but not without the `full` ones. A group that has no quorum at all yields `false`,
+/// because its clients get a different error.
 pub(super) fn quorum_needs_full_voter(
     members: &Configuration,
     live: &BTreeSet<NodeId>,
@@ -282,6 +286,7 @@ mod tests {
 
     use super::*;
 
+    /// Parses a set of nodes in which each digit is one node id.
     fn nodes<T: FromIterator<NodeId>>(digits: &str) -> T {
         let ids = digits.chars().filter_map(|digit| digit.to_digit(10));
         ids.filter_map(NodeId::new).collect()

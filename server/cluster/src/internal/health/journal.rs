@@ -1,5 +1,7 @@
-//! Produces a log line for each change of the node's health, a peer's state or a quorum. Groups are summarised, so the number of
-//! lines does not depend on the number of groups.
+//! Produces a log line for each change in the node's health, in a peer's state or in a group's quorum.
+//!
+//! The health checks run in periodic steps, and their conclusions are called *verdicts*. The journal compares each step's verdicts
+//! with what it has already logged. Groups in the same state share one line, so more groups do not cause more lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,10 +22,12 @@ const MAX_NAMED_GROUPS: usize = 5;
 /// A change that is logged as one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
+    /// The node's condition: whether its disk works and has free space.
     Condition(Condition),
+    /// The reason why the node fails its readiness check, or `None` if it passes.
     Readiness(Option<Unready>),
     Peer(NodeId, PeerState),
-    /// The groups that are now in this state. An empty set means that all groups have left it.
+    /// The groups that are now in the topic's state. An empty set means that all groups have left that state.
     Groups(Topic, BTreeSet<GroupId>),
 }
 
@@ -42,15 +46,20 @@ pub enum PeerState {
     Lost,
 }
 
-/// A state that many groups can share.
+/// A problem that many groups can have at once. Each topic has its own log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
+    /// The replica has no leader, and this node reaches no quorum of the group.
     NoQuorum,
+    /// The replica has no leader, although this node reaches a quorum.
     NoLeader,
+    /// The replica knows no leader, while the other members may still have one.
     CutOff,
     CatchingUp,
     FailingCalls,
+    /// The group refuses puts, because its quorum needs a voter whose disk is full.
     RefusedPuts,
+    /// This node rejects the group's entries, to save disk space for the groups whose quorum needs this node.
     Declined,
     StalledVoters,
 }
@@ -112,14 +121,14 @@ impl Topic {
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     peers: BTreeMap<NodeId, PeerState>,
-    /// The time since which each peer has been known.
+    /// The time at which each peer first appeared.
     known_peers: FirstSeenTimes<NodeId>,
-    /// The groups of each topic's last line, and the time of the next comparison.
+    /// For each topic, the groups that were logged last, and the earliest time at which the topic is checked again.
     topics: BTreeMap<Topic, (BTreeSet<GroupId>, Duration)>,
 }
 
 impl Journal {
-    /// Returns the changes to log. `last` has the verdicts (the health conclusions) of the previous step.
+    /// Returns the changes to log. `last` has the verdicts of the previous step.
     pub fn step(
         &mut self,
         context: StepContext,
@@ -192,7 +201,7 @@ impl Journal {
 }
 
 impl Change {
-    /// Whether the line is a warning. A wait that belongs to a normal start is not.
+    /// Whether the line is logged as a warning. The waits of a normal startup are not warnings.
     pub fn is_warning(&self) -> bool {
         match self {
             Self::Condition(condition) => *condition != Condition::Well,

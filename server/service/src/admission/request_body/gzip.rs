@@ -1,6 +1,6 @@
 //! Requests with `grpc-encoding: gzip` are decompressed before a service sees them.
 //!
-//! The decompressed bytes count against the client's memory budget, and the time against its connection's rate limit.
+//! The decompressed bytes count against the client's memory budget. The decompression time counts against its rate limit.
 //! Tonic's own decompression would count neither.
 
 use std::io::{self, Write};
@@ -57,8 +57,8 @@ struct Messages {
 }
 
 impl Messages {
-    /// Returns the next message with its prefix. An incomplete last message or an invalid flag is passed on for the
-    /// service to report.
+    /// Returns the next message, decompressed, with its gRPC prefix (a flag byte and the length). An incomplete last message or
+    /// an invalid flag is passed on unchanged, so that the service reports the error.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(&[flag, length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
@@ -83,6 +83,7 @@ impl Messages {
         }
     }
 
+    /// Decompresses one message, and gives it a new prefix whose flag is 0 (not compressed).
     async fn inflate(&mut self, compressed: &[u8]) -> Result<Bytes, Status> {
         let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_BYTES]);
         let mut rest = compressed;
@@ -94,6 +95,7 @@ impl Messages {
             }
             let (started_at, previous_length) = (Instant::now(), decoder.get_ref().len());
             let written = decoder.write(&rest[..rest.len().min(STEP_BYTES)]);
+            // This charges the step's time to the connection.
             self.call.on_decoding(
                 started_at.elapsed(),
                 decoder.get_ref().len() - previous_length,
@@ -109,8 +111,8 @@ impl Messages {
         Ok(decompressed_message.into())
     }
 
-    /// Returns the length of the message in `decompressed_message`. Fails if it exceeds the size limit or, together with
-    /// `other_bytes`, the budget.
+    /// Reserves memory for `decompressed_message` plus `other_bytes`, and returns the message's length without its prefix. Fails
+    /// if the message exceeds the size limit, or if the memory budget is exhausted.
     fn check_size(&self, decompressed_message: &[u8], other_bytes: usize) -> Result<u32, Status> {
         let length = u32::try_from(decompressed_message.len() - PREFIX_BYTES).ok();
         let length = length.filter(|length| *length as usize <= self.call.message_bytes());

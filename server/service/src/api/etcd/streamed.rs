@@ -41,7 +41,7 @@ pub(super) struct MessageStream<T> {
 }
 
 impl<T: Send + 'static> MessageStream<T> {
-    /// Converts the stream for a generated tonic server.
+    /// Converts the stream for a generated tonic server. Each reservation then ends when tonic takes the message.
     pub fn into_reply(self) -> Reply<Messages<T>> {
         Reply::new(Box::pin(
             ReceiverStream::new(self.messages).map(|next| next.map(|(message, _)| message)),
@@ -55,7 +55,7 @@ pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), 
 impl<T> Sink<T> {
     /// Sends a message, and waits until the stream can take the next one.
     pub async fn send(&self, message: T, reservation: Option<ResponseReservation>) {
-        drop(self.0.send(Ok((message, reservation))).await); // if the client is gone, the producer is dropped
+        drop(self.0.send(Ok((message, reservation))).await); // after a disconnect, `produce` drops the producer
         drop(self.0.reserve().await);
     }
 }
@@ -146,6 +146,7 @@ impl<T: Message> hyper::body::Body for MessageStream<T> {
                 bytes.put_u8(0); // not compressed
                 bytes.put_u32(length.try_into().expect("a message has a few MiB"));
                 message.encode(&mut bytes).expect("the buffer grows");
+                // The memory stays reserved until HTTP/2 drops these bytes.
                 Frame::data(attach_guard(bytes.into(), reservation))
             }
             Err(status) => {

@@ -1,4 +1,5 @@
-//! Resolves the group and the sender of a call once. The dispatcher's counters, its routing and the handler share the result.
+//! Resolves a call's group and credentials once, and caches them in the request. The metrics, the routing and the handler share
+//! the result.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,20 +14,20 @@ use super::Gate;
 use crate::access::audit_refusal;
 use crate::groups::Backend;
 
-/// The group and the sender of a call. A request carries this in its extensions, within an `Arc`.
+/// The group and the credentials of a call. A request carries this in its extensions, within an `Arc`.
 pub(crate) struct ResolvedCall {
     pub group: GroupId,
-    /// The name that has selected the group. `None` if it was selected by id.
+    /// The name by which the call has selected the group, or `None` if it has not used a name.
     pub name: Option<Arc<str>>,
     pub credentials: Credentials,
     is_expired: AtomicBool,
 }
 
 impl ResolvedCall {
-    /// Makes the next lookup resolve the call again. It is used for a call whose message arrives late.
+    /// Invalidates this result, so that the next lookup resolves the call again. The dispatcher does so once a call has to wait.
     ///
-    /// Otherwise: 1. a client sends its headers; 2. the name moves to another group, or the client loses its right; 3. the
-    /// message arrives a minute later, and is admitted to the old group.
+    /// Otherwise: 1. a client sends its headers; 2. the name moves to another group, or the client loses its access; 3. the
+    /// request's message arrives a minute later, and is admitted to the old group.
     pub fn expire(&self) {
         self.is_expired.store(true, Relaxed);
     }
@@ -34,6 +35,8 @@ impl ResolvedCall {
 
 impl<B: Backend> Gate<B> {
     /// Returns the [`ResolvedCall`] in a request's extensions. Resolves the request if that value is missing or has expired.
+    ///
+    /// `on_refusal` is called if the client may not access the group.
     pub(crate) fn resolve(
         &self,
         metadata: &MetadataMap,
@@ -53,7 +56,7 @@ impl<B: Backend> Gate<B> {
         }))
     }
 
-    /// As [`Self::resolve`], for a handler. A refusal is written to the audit log.
+    /// Works like [`Self::resolve`], and writes a refusal to the audit log. Request handlers use this method.
     pub(super) fn call<T>(&self, request: &Request<T>) -> Result<Arc<ResolvedCall>, Status> {
         let extensions = request.extensions();
         self.resolve(request.metadata(), extensions, || {

@@ -1,6 +1,7 @@
-//! Delays clients while a node that acts as an etcd member starts, until it has caught up with its group.
+//! Delays client calls while a node that acts as an etcd member is starting.
 //!
-//! As in etcd, a call waits until its own deadline, also before the member has its group.
+//! The gate is the entry point through which calls reach a group. It *opens* once the member has caught up with its group, and
+//! then stays open. As in etcd, an earlier call waits up to its own deadline, even if the group is not on the node yet.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ impl<B: Backend> Gate<B> {
 
     /// Whether a starting etcd member was added as a voter, and is still a learner.
     ///
-    /// Such a member must not serve yet. Otherwise: 1. a rolling replacement takes it for a voter, as in etcd; 2. the replacement
-    /// stops the next member; 3. the group has no quorum.
+    /// Such a member must not serve yet. Otherwise: 1. a tool that replaces members one by one sees it serve, and assumes that it
+    /// votes, as it would in etcd; 2. the tool stops the next member; 3. the group has no quorum.
     pub(crate) fn awaits_vote(&self) -> bool {
         // The node id of an added member encodes the role ("invitation") with which it was added.
         let is_unpromoted = |node: u32| {
@@ -49,10 +50,11 @@ impl<B: Backend> Gate<B> {
             && self.node().is_some_and(|node| is_unpromoted(node.get()))
     }
 
-    /// Gives a group a random key for signing tokens, if it still has the blank key of a restored database once entry `needed` is
-    /// applied.
+    /// Gives the group a random key for signing auth tokens, if it still has the blank placeholder key of a restored database.
+    /// The key is read after the entry at index `needed` is applied.
     pub(crate) async fn replace_blank_key(&self, needed: Index) -> Result<(), Status> {
         let group = EtcdMember::GROUP;
+        // `ask` runs the query on a blocking thread. `ask_auth` gives it the group's auth rules.
         let blank_key_query = self.ask(group, move |machine| {
             machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
                 Ok(rules.has_blank_key())
