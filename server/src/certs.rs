@@ -88,11 +88,12 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     save(dir, &files)
 }
 
-/// The identity that a node's certificates prove.
+/// The owner of a node certificate: one node id, or a range of seats.
 #[derive(Clone, Copy)]
 enum Holder {
     Node(u32),
-    /// All node ids of an inclusive range of seats. A seat is a machine's fixed number, under which each new disk gets a new id.
+    /// An inclusive range of seats. A seat is a machine's fixed number. The machine gets a new node id whenever its disk is
+    /// replaced, and a seat's certificate is valid for all of those ids.
     Seats((u32, u32)),
 }
 
@@ -171,7 +172,7 @@ fn issue_node_certificates(
     let name = format!("multiraft {}", holder.title());
     let mut for_clients = params(&name, days)?;
     let local_hosts = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
-    for_clients.subject_alt_names = names(&[&local_hosts, hosts].concat())?;
+    for_clients.subject_alt_names = alt_names(&[&local_hosts, hosts].concat())?;
     for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
     let mut for_peers = params(&name, days)?;
@@ -202,8 +203,8 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let (dir, name) = (&args.dir, format!("client-{}", args.name));
     let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
-    params.subject_alt_names = names(&args.host)?;
-    // `TENANT_URI` marks a certificate that grants access only to the groups that its host names select.
+    params.subject_alt_names = alt_names(&args.host)?;
+    // A certificate with `--host` is restricted to the groups that those host names select. `TENANT_URI` marks it as such.
     if !args.host.is_empty() {
         params
             .subject_alt_names
@@ -269,8 +270,8 @@ fn cluster_uri(cluster: u64) -> String {
 fn cluster_id_in(authority: &str) -> Option<u64> {
     let pem = Pem::iter_from_buffer(authority.as_bytes()).next()?.ok()?;
     let certificate = pem.parse_x509().ok()?;
-    let names = certificate.subject_alternative_name().ok()??;
-    names
+    let alt_names = certificate.subject_alternative_name().ok()??;
+    alt_names
         .value
         .general_names
         .iter()
@@ -309,7 +310,7 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|source| Failure::file(dir, source))?;
     let mut params = params("multiraft", days)?;
-    params.subject_alt_names = names(hosts)?;
+    params.subject_alt_names = alt_names(hosts)?;
     let key = new_key()?;
     let certificate = params.self_signed(&key).map_err(failure)?;
     save(
@@ -319,7 +320,7 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
 }
 
 /// Converts host names and IP addresses into subject alternative names.
-fn names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
+fn alt_names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
     let params = CertificateParams::new(hosts).map_err(failure)?;
     Ok(params.subject_alt_names)
 }
@@ -342,6 +343,7 @@ fn save(dir: &Path, issued: &[IssuedCertificate]) -> Result<(), Failure> {
         )));
     }
     for (written_count, (path, text)) in files.iter().enumerate() {
+        // Private keys get a `.gitignore` rule before they are written.
         ignore::ignore_if_secret(path);
         if let Err(source) = write_new(path, text) {
             for (path, _) in &files[..written_count] {
@@ -378,6 +380,7 @@ fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failure)
 }
 
+/// Converts an error of the certificate library.
 fn failure(error: rcgen::Error) -> Failure {
     Failure::node("certs", error)
 }

@@ -1,8 +1,8 @@
-//! Reads and checks a tenant's state at one restore point. Exports, restores and their dry runs all use this module.
+//! Downloads and verifies the backed-up state at one restore point. Exports, restores and their dry runs all use this module.
 //!
-//! A tenant has had one or more groups. A group's backup consists of full copies (*bases*) and incremental uploads. A quorum
-//! recovery or a rollback starts a new *timeline* of the group. The nodes' heartbeats contain *claims*, which state where each
-//! group's backup should end.
+//! A restore replaces a group with a new one that has the same owner (*tenant*), so a tenant's history can span several groups.
+//! Each group's backup consists of full copies (*bases*), each followed by incremental uploads. A quorum recovery or a rollback
+//! starts a new branch of that history (a *timeline*).
 
 use std::sync::atomic::AtomicU64;
 
@@ -14,7 +14,7 @@ use crate::restore::Snapshot;
 use crate::tenants::Tenants;
 use crate::time::Time;
 
-/// The maximum number of unreadable or missing objects that one search works around.
+/// The maximum number of unreadable or missing objects (losses) that one search works around.
 const MAX_LOSSES: usize = 4;
 
 /// The restore point that a command asks for.
@@ -24,12 +24,13 @@ pub struct Wanted {
     pub point: Point,
     /// The timeline to restore from. `None` allows any.
     pub timeline: Option<u64>,
-    /// Whether the last point before a loss is acceptable if the requested point is lost.
+    /// Whether an older point is acceptable if a missing or unreadable object makes the requested point unreachable.
     pub accepts_older: bool,
 }
 
 /// The restore point that was chosen.
 pub struct Choice {
+    /// The objects that a restore of the point reads.
     pub plan: Plan,
     /// The highest revision that any of the tenant's groups and timelines has in the bucket.
     pub highest: i64,
@@ -47,7 +48,7 @@ impl Choice {
 }
 
 impl Tenants {
-    /// Fetches and checks all objects of a point. `progress` counts the bytes of their streams.
+    /// Downloads and verifies all objects that the point needs. `progress` counts the bytes of their streams.
     pub fn read_point(
         &self,
         wanted: &Wanted,
@@ -55,11 +56,13 @@ impl Tenants {
     ) -> Result<(Choice, Snapshot), Error> {
         let group = wanted.groups[wanted.groups.len() - 1];
         let mut history = self.archive.history(&wanted.groups)?;
+        // The nodes write heartbeats to the bucket. Their claims state the revision at which a group's backup should end.
         let claims = wanted.groups.iter();
         let claims = claims.filter_map(|group| self.heartbeats.claims.get(group));
         let highest = (history.iter().map(|object| object.name.revision))
             .chain(claims.map(|claim| claim.revision))
             .fold(0, i64::max);
+        // `capped` is an object's upload time, limited by the bucket's clock in case the writer's clock was ahead.
         let last_upload = history.last().map_or(Time::now(), Listed::capped);
         let clock_warning = match wanted.point {
             Point::At(time) => self.clock_warning(&history, time),
@@ -99,6 +102,7 @@ impl Tenants {
         objects: &[Listed<impl Stamped>],
         time: Time,
     ) -> Option<String> {
+        // `copies` are the backups of the cluster's metadata records, and `stored` is the bucket's timestamp.
         let records = self.copies.iter().map(|it| it.stored);
         let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
         dates::clock_warning(objects, time, first_upload)
@@ -125,7 +129,8 @@ impl Tenants {
         })
     }
 
-    /// Plans and fetches the point, and falls back to an earlier base if one is unreadable. Returns each loss as a warning.
+    /// Plans and downloads the point. After a loss, it tries an earlier base, or an older point if the caller accepts one. Returns
+    /// each loss as a warning.
     fn search(
         &self,
         wanted: &Wanted,
@@ -139,6 +144,7 @@ impl Tenants {
                 .plan(group, &history, wanted.point)
                 .and_then(|plan| {
                     let end = (plan.timeline, plan.moment.revision);
+                    // A retry that ends elsewhere than the first plan no longer reaches the requested point.
                     is_older |= *first_planned_end.get_or_insert(end) != end;
                     Ok((archive.fetch(&plan, progress)?, plan))
                 });
@@ -155,18 +161,20 @@ impl Tenants {
                 }
                 Err(error) => error,
             };
-            let caused_error = |object: &Listed| match &error {
+            // A hole is a missing object. The search then blames the last object before the hole.
+            let is_cause_of_error = |object: &Listed| match &error {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),
             };
-            let (at, count) = (history.iter().position(caused_error), history.len());
+            let (at, count) = (history.iter().position(is_cause_of_error), history.len());
             match (at, error.is_unreadable()) {
                 // Try again without the unreadable base.
                 (Some(at), true) if history[at].name.is_base() => {
                     history.remove(at);
+                    // Without a first plan to compare with, the result must be assumed to be older.
                     is_older |= first_planned_end.is_none();
                 }
-                // Try again with the history that precedes the loss.
+                // Try again with the history that precedes the loss. The object before a hole is intact, so it is kept.
                 (Some(at), is_unreadable) if wanted.accepts_older => {
                     history.truncate(at + usize::from(!is_unreadable));
                     is_older = true;

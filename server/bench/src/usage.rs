@@ -29,6 +29,7 @@ pub(super) struct Servers {
 }
 
 impl Usage {
+    /// Reads the current counters of these processes.
     pub fn of(pids: &[u32]) -> Result<Self, BenchError> {
         let mut usage = Self::default();
         for pid in pids {
@@ -55,6 +56,7 @@ impl Usage {
         Ok(usage)
     }
 
+    /// Returns the average rates over the `seconds` since `before`, and the current memory.
     pub fn since(self, before: Self, seconds: f64) -> Servers {
         let rate = |now: u64, earlier: u64| count_f64(now.saturating_sub(earlier)) / seconds;
         Servers {

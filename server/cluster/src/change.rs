@@ -7,8 +7,8 @@ use std::mem::take;
 
 use multiraft_proto::cluster::{Changed, ClusterRecord, GroupRecord, NodeRecord, Records};
 
-/// The maximum number of node and group records in one transaction. Together with the cluster's record, they stay within etcd's
-/// default limit of operations.
+/// The maximum number of node and group records in one transaction. With the cluster's record added, a transaction stays within
+/// etcd's default limit on the number of operations.
 pub const BATCH_RECORDS: usize = 120;
 
 /// New versions of records, in the order in which they are written.
@@ -34,7 +34,7 @@ impl Change {
         change
     }
 
-    /// Splits the records into transactions, and gives them the consecutive revisions after that of `present`.
+    /// Moves the records into transactions, and numbers them with the revisions that follow `present.revision`.
     pub fn batches(&mut self, present: &ClusterRecord) -> Vec<Records> {
         self.batches_of(present, BATCH_RECORDS)
     }
@@ -45,6 +45,7 @@ impl Change {
         let mut batches = split(take(&mut self.nodes), take(&mut self.groups), records);
         // A change of only the cluster's settings still needs one transaction.
         batches.extend((batches.is_empty() && cluster != *current).then(Records::default));
+        // `since` is the revision that a copy of the records must have before it applies the batch.
         for (since, batch) in (current.revision..).zip(&mut batches) {
             cluster.revision = since + 1;
             (batch.cluster, batch.since) = (Some(cluster), since);

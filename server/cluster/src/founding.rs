@@ -1,14 +1,14 @@
-//! Builds the initial records of a new directory, and of a directory that is recovered after it has lost its quorum.
+//! Builds the initial records of the cluster's directory, the Raft group that stores a record for each node and group.
 //!
-//! The founder is the node that runs this step. It writes the records to its own catalog, starts the directory's Raft group as
-//! its only voter, and fills the log from that catalog. The group starts like any other new group, so a directory cannot be
-//! created twice under one identity.
+//! The node that creates ("founds") a directory is its founder. It writes the records to its local copy, starts the directory's
+//! Raft group as the only voter, and fills the log from that copy. The group starts like any other new group, so a directory cannot
+//! be created twice under one identity.
 //!
-//! An operator may recover the directory in both halves of a partition. The new generation and the next group ids therefore
+//! A directory that has lost its quorum is recovered in the same way, from a surviving copy. Each recovery raises the directory's
+//! generation number.
+//!
+//! An operator may recover the directory in both halves of a network partition. The new generation and the next group ids therefore
 //! depend on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
-//!
-//! The directory is the Raft group that stores the records of all nodes and groups. Its generation rises with each recovery. A
-//! node's `Wish` is its desired state.
 
 use std::num::NonZeroU64;
 
@@ -25,11 +25,13 @@ const DEAD_AFTER_MILLIS: u64 = 600_000;
 const DEFAULT_VOTERS: u32 = 3;
 /// The number of group ids that a recovery skips. The lost directory may have allocated ids that no surviving copy has.
 const SKIPPED_IDS: u32 = 10_000_000;
-/// The number of disjoint sets ("lanes") of generations and group ids. Each founder uses the lane of its node id, as Paxos
-/// proposers use disjoint ballots. Otherwise: 1. a network splits, and each half is recovered without the other; 2. both allocate
-/// the same ids and revisions; 3. the halves meet, and merge their records.
+/// The number of disjoint sets ("lanes") of generations and group ids. A founder's node id selects its lane, much as Paxos
+/// proposers use disjoint ballot numbers. Without lanes:
+/// 1. a network splits, and each half is recovered without the other;
+/// 2. both halves allocate the same ids and revisions;
+/// 3. the halves meet, and merge their conflicting records.
 ///
-/// The number is prime, so the successive node ids of one machine (a seat) fall into different lanes.
+/// A machine's node id rises by a fixed step with each new disk. The number is prime, so that those ids fall into different lanes.
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
@@ -61,12 +63,14 @@ pub fn found(
         ..ClusterRecord::default()
     };
     let mut planner = Planner::default();
+    // `with_cell` assigns the node to a cell, which is a set of nodes among which replicas move.
     let with_revision_and_cell = |node| NodeRecord {
         revision: 1,
         ..with_cell(&mut planner, node, None)
     };
     Ok(Records {
         cluster: Some(cluster),
+        // 0 marks the records as a complete set, instead of a change to an earlier revision.
         since: 0,
         nodes: nodes.into_iter().map(with_revision_and_cell).collect(),
         groups: vec![directory_record(&cluster, founder)],
@@ -90,13 +94,14 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         .saturating_mul(SKIPPED_IDS)
         .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
-        // A retired node may be the only survivor, and the planner would not grow a directory that runs on a retired node.
+        // A node's `Wish` is its desired state. A retired founder becomes active again: it may be the only survivor, and no voters
+        // would be added to a directory that runs on a retired node.
         if node.node_id == founder && node.wish() == Wish::Retired {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // An outcast is a member that a group's quorum recovery has left out, and that must delete its replica. A lost node
-            // may have rejoined that group in a change that no survivor has, so it is no longer listed as an outcast.
+            // A group's `outcasts` are the members that its quorum recovery has left out, and that must delete their replicas. A
+            // lost node may have rejoined the group in a change that no survivor knows of, so it is removed from that list.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }
@@ -104,7 +109,7 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
-        // The purge countdown restarts at a whole day, because the lost directory may have undeleted the group.
+        // A deleted group's data is kept for a day. That day starts again, because the lost directory may have undeleted the group.
         group.purge_in_millis = 0;
         if group.group_id == former_directory {
             group.set_state(State::Purged);

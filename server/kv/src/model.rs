@@ -1,4 +1,4 @@
-//! A reference model of etcd's store, with one map for each revision. Tests compare the machine against it.
+//! A reference model of etcd's store, with one map for each revision. Tests compare the real state machine against it.
 #![allow(clippy::unwrap_used, reason = "for tests only")]
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ pub struct Model {
     /// The keys of each revision. Revision `n` is at position `n - 1`.
     revisions: Vec<Keys>,
     compacted: i64,
-    /// The TTL and the index of the last renewal of each lease, by id.
+    /// The leases by id. Each value is the TTL, and the log index of the last renewal.
     leases: BTreeMap<i64, (i64, u64)>,
     term: u64,
 }
@@ -60,7 +60,7 @@ impl Model {
         &self.revisions[usize::try_from(revision - 1).unwrap()]
     }
 
-    /// Adds a revision without changes (lets it "pass"), for a write to keys that the model does not track.
+    /// Adds a revision in which no key changes. It stands for a write to keys that the model does not track.
     pub fn pass(&mut self) {
         self.revisions.push(self.revisions.last().unwrap().clone());
     }
@@ -105,6 +105,7 @@ impl Model {
             Request::LeaseRenew(request) => return Ok(self.renew(index, request.id)),
             Request::LeaseRevoke(request) => return self.revoke(request.id),
             Request::LeaseExpire(request) => {
+                // An expiry is ignored if the lease was renewed after the expiry was proposed.
                 if self.renewed_by(request.id) != request.renewed_by {
                     return Err(Refusal::LeaseNotFound);
                 }
@@ -219,7 +220,7 @@ impl Draft<'_> {
     /// Returns the branch that a transaction takes. Comparisons see the store as it was before the request.
     fn branch<'b>(&self, request: &'b TxnRequest) -> &'b [RequestOp] {
         let keys = self.base.revisions.last().unwrap();
-        if request.compare.iter().all(|compare| holds(keys, compare)) {
+        if request.compare.iter().all(|compare| comparison_holds(keys, compare)) {
             &request.success
         } else {
             &request.failure
@@ -280,7 +281,7 @@ impl Draft<'_> {
         let keys = self.base.revisions.last().unwrap();
         TxnResponse {
             header: Some(ResponseHeader::default()),
-            succeeded: request.compare.iter().all(|compare| holds(keys, compare)),
+            succeeded: request.compare.iter().all(|compare| comparison_holds(keys, compare)),
             responses,
         }
     }
@@ -358,6 +359,7 @@ impl Draft<'_> {
     }
 }
 
+/// Returns the keys of an etcd range. An empty `end` selects only `key`, and a single zero byte selects all keys from `key` on.
 fn keys_in_range(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
     let inside = |k: &Bytes| match end.as_ref() {
         [] => k == key,
@@ -369,9 +371,10 @@ fn keys_in_range(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
 }
 
 /// Evaluates a comparison. Its `target` must match its `target_union`.
-fn holds(keys: &Keys, compare: &Compare) -> bool {
+fn comparison_holds(keys: &Keys, compare: &Compare) -> bool {
     let mut kvs = keys_in_range(keys, &compare.key, &compare.range_end);
     let wanted = compare.target_union.as_ref().unwrap();
+    // As in etcd, a missing key fails every comparison of values, and has 0 in all other fields.
     if kvs.is_empty() {
         if matches!(wanted, TargetUnion::Value(_)) {
             return false;

@@ -1,8 +1,10 @@
-//! Assigns new nodes to cells, and guards each cell against a mass failure. A cell is a set of up to 30 nodes that share groups.
+//! Divides the nodes into cells, and detects mass failures. A cell is a set of up to 30 nodes among which a group's replicas move.
 //!
-//! A mass failure is when many nodes of one cell stop reporting at once. The guard then stops all moves in that cell, except those
-//! of the directory, which is the cluster's metadata group. The guard ignores a node that is empty, in maintenance or retired. It
-//! also ignores a node whose failure an operator has confirmed, or whose address a newer node has taken.
+//! In a mass failure, many nodes of one cell stop reporting at once. The cell's `Guard` then acts as a circuit breaker: it stops
+//! all moves in that cell, except those of the cluster's metadata group.
+//!
+//! A node does not count towards a mass failure if it is empty, in maintenance or retired. It also does not count if an operator
+//! has confirmed its failure, or if a newer node has taken its address.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +17,9 @@ const EXPECTED_ZONES: usize = 3;
 impl Planner {
     /// Returns the cell for a new node.
     ///
-    /// A node that replaces a `predecessor` gets that node's cell, even a full one. A cluster has one cell until that is full.
-    /// After that, a node goes to a cell in which a node is dead or leaving, or else to the first cell in which its zone has less
-    /// than its share.
+    /// A node that replaces a `predecessor` gets that node's cell, even a full one. Any other node prefers a cell in which a node
+    /// is dead or leaving, and then the first cell in which its zone has fewer nodes than its quota. A cluster with only one cell
+    /// fills it regardless of the quota. If no cell fits, the result is an unused cell id.
     pub fn cell_for(&self, zone: &str, predecessor: Option<u32>) -> u32 {
         if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
             return cell;
@@ -45,15 +47,15 @@ impl Planner {
             ];
             Some((preferences.iter().position(|is_met| *is_met)?, *id))
         });
-        let unused = || {
+        let unused_id = || {
             (0..u32::MAX)
                 .find(|id| !self.cells.contains_key(id))
                 .unwrap_or(u32::MAX)
         };
-        ranked.min().map_or_else(unused, |(_, id)| id)
+        ranked.min().map_or_else(unused_id, |(_, id)| id)
     }
 
-    /// Returns the cells in which a mass failure has stopped healing and balancing.
+    /// Returns the cells in which a mass failure has stopped the replacement of voters and the balancing.
     pub fn guarded_cells(&self) -> Vec<u32> {
         let guarded = self
             .cells
@@ -129,6 +131,7 @@ impl Planner {
     /// Recomputes a cell's guard. A mass failure needs at least two nodes, and more than a quarter of the cell.
     pub(crate) fn refresh_guard(&mut self, id: u32) {
         let cell = &self.cells[&id];
+        // `Health` is ordered by severity: a node is first `Late`, then `Silent`, and finally `Dead`.
         let is_mass_failure = |health| {
             let failed = self.hosts_of(cell).filter(|(_, host)| {
                 let is_expected_down = host.node.is_confirmed_down
@@ -160,7 +163,7 @@ pub(crate) struct Cell {
     /// The number of nodes that are not retired.
     pub size: usize,
     pub replicas: usize,
-    /// The total weight of the nodes that keep their replicas.
+    /// The total weight (disk capacity) of the nodes that are neither dead nor leaving.
     pub weight: f64,
     /// For each zone, the number of nodes that may take a replica. Zones without such a node are omitted.
     pub receivers_by_zone: Vec<usize>,
@@ -178,15 +181,15 @@ impl Cell {
     }
 }
 
-/// Whether a cell has a mass failure. Moves start only while it is clear.
+/// Whether a cell has a mass failure. Moves start only in the state `Clear`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Guard {
     #[default]
     Clear,
-    /// So many nodes are late that the guard trips if they stay silent. Moves wait meanwhile. Otherwise:
+    /// So many nodes are late with their reports that a mass failure may be starting. Moves wait meanwhile. Otherwise:
     /// 1. a zone is cut off;
-    /// 2. its first node is dead a second before the others are silent;
-    /// 3. healing starts.
+    /// 2. its first node is declared dead a second before the others count as silent;
+    /// 3. the planner starts to replace that node's replicas.
     Suspected,
     /// The cell has a mass failure.
     Tripped,

@@ -1,6 +1,8 @@
 //! Stores the caller's description of nodes and groups, and keeps each node's load up to date.
 //!
-//! A *cell* is a set of nodes that share groups. A change marks the affected groups and cells for the next planning round.
+//! A change marks the affected groups and cells for the next planning round. A *cell* is a set of nodes among which a group's
+//! replicas move. A `Host` is a node's description together with its load. A group's `destination` is the set of voters that the
+//! operator has requested.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +14,7 @@ impl Planner {
     /// Adds a node, or replaces its description. A small change of `used_bytes` alone is ignored.
     pub fn set_node(&mut self, id: u32, mut node: Node) {
         let host = self.hosts.entry(id).or_insert_with(Host::unknown);
+        // The old `used_bytes` is swapped in, so that the comparison below ignores that field.
         let used_bytes = std::mem::replace(&mut node.used_bytes, host.node.used_bytes);
         if host.is_known() && host.node == node {
             let noise = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
@@ -62,6 +65,7 @@ impl Planner {
             );
         };
         let is_undoing = old.is_undoing && old.group.moving == group.moving;
+        // The old size is swapped in, so that the comparison below ignores that field.
         let bytes = std::mem::replace(&mut group.bytes, old.group.bytes);
         let is_same = old.group == group;
         if is_same && bytes == group.bytes {
@@ -79,8 +83,8 @@ impl Planner {
         }
     }
 
-    /// Sets whether a restore waits for this group. Such a group moves despite a pause or a mass failure. Its move is undone as
-    /// soon as the target node misses its reports.
+    /// Sets whether a restore from a backup waits for this group. Such a group moves even while the planner is paused, or while
+    /// many nodes fail at once. Its move is undone as soon as the target node misses its reports.
     #[doc(hidden)]
     pub fn set_awaited(&mut self, id: u32, is_awaited: bool) {
         if !is_awaited {
@@ -90,11 +94,11 @@ impl Planner {
         }
     }
 
-    /// Replaces the set of (group, node) pairs in which the replica does not work. Such a voter is replaced, and such a node is
-    /// the last choice as a target for that group.
+    /// Replaces the set of failed replicas, each given as a pair of group id and node id. A failed voter is replaced, and its node
+    /// becomes the last choice as a target for that group.
     #[doc(hidden)]
     pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
-        // Examine each group again whose pair was added or removed.
+        // Each group whose pair was added or removed is examined again.
         for (id, _) in &std::mem::replace(&mut self.failed, failed) ^ &self.failed {
             self.replace(id, self.groups.get(&id).cloned());
         }
@@ -123,6 +127,7 @@ impl Planner {
     pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
         let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
         self.blocked_groups.remove(&id);
+        // A group that is still being created cannot move, so it is not queued.
         if entry
             .as_ref()
             .is_some_and(|entry| entry.group.hold != Some(Hold::Creating))
@@ -136,6 +141,7 @@ impl Planner {
         for node in nodes {
             let host = &self.hosts[&node];
             let Some(cell) = host.cell() else { continue };
+            // A node that is down counts towards a mass failure only while it has voters, and their number may have changed.
             if !host.is_live() {
                 self.refresh_guard(cell);
             }
@@ -169,10 +175,12 @@ impl Planner {
         let voters = entry.planned().count();
         let is_placed_by_operator =
             group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
+        // Balancing never moves the replicas of a fixed group. They are counted at index 0 of `replicas_by_size`.
         let is_fixed = group.is_essential || is_placed_by_operator || voters > MAX_SHARED_VOTERS;
         let (preferred, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);
+            // `Entry::nodes` may repeat a node, which must be counted only once.
             let is_first_mention = if sign > 0 {
                 host.groups.insert(id)
             } else {
@@ -243,7 +251,7 @@ impl Planner {
     }
 }
 
-/// A group, with sorted voters and destination.
+/// The planner's state for one group. The group's `voters` and `destination` are sorted.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub group: Group,
@@ -281,7 +289,7 @@ impl Entry {
     }
 }
 
-/// Returns the node that probably sends the snapshot for the group's move.
+/// Returns the node that probably sends the snapshot for the group's move. A dead or failed voter (`Reason::Heal`) cannot send it.
 fn sender(id: u32, group: &Group) -> Option<u32> {
     let moving = group.moving.filter(|moving| moving.to.is_some())?;
     leader(
@@ -298,8 +306,8 @@ pub(crate) fn leader(id: u32, group: &Group, replaced_voter: Option<u32>) -> Opt
     voters.find(|voter| Some(*voter) != replaced_voter)
 }
 
-/// Rounds a size down to its class. Sizes of one class differ by less than 1 MiB or an eighth. A change within a class does not
-/// trigger a planning round.
+/// Rounds a group's size down, so that small changes do not trigger a planning round. Sizes that round to the same value differ by
+/// less than 1 MiB, or by less than an eighth.
 fn size_class(bytes: u64) -> u64 {
     let shift = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3).max(20);
     bytes >> shift << shift

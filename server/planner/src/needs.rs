@@ -1,7 +1,9 @@
-//! Finds the moves that one group needs. Disk space and balance are needs of nodes, and are decided in `disk` and `balance`.
+//! Finds the replica moves that one group needs. A move adds, removes or replaces one voter.
 //!
-//! A node's `Wish` is the state that the operator wants it to have. A voter's *zone peers* are the group's other voters in its
-//! zone.
+//! Moves that free disk space or balance the load are decided per node, in `disk` and `balance`.
+//!
+//! A node's `Wish` is the state that the operator wants it to have. A group's `destination` is the set of voters that the operator
+//! has requested, and is empty without a request. A voter's *zone peers* are the group's other voters in its zone.
 
 use std::cmp::Reverse;
 
@@ -10,7 +12,7 @@ use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::{Group, Planner, Reason, Wish};
 
-/// A group under examination.
+/// One group, with the context that is needed to find its moves.
 pub(crate) struct GroupCheck<'a> {
     pub planner: &'a Planner,
     pub id: u32,
@@ -23,6 +25,7 @@ pub(crate) struct GroupCheck<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Need {
     pub reason: Reason,
+    /// The voter that is removed, or `None` if the group grows.
     pub from: Option<u32>,
     /// The choice of the target node, or `None` if the group shrinks.
     pub to: Option<Choice>,
@@ -48,8 +51,8 @@ impl GroupCheck<'_> {
         finders.into_iter().filter_map(|find| find(self))
     }
 
-    /// Returns the voters that must be replaced. A failed voter on a live node counts only if another voter works, because it may
-    /// hold the last copy of the data.
+    /// Returns the voters that must be replaced. A failed replica on a live node is replaced only if another voter works, because
+    /// it may otherwise hold the last copy of the data.
     pub fn voters_to_replace(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
         let has_working_voter = move || !self.voters(Host::is_live).all(has_failed);
@@ -61,7 +64,7 @@ impl GroupCheck<'_> {
     /// Finds the move that replaces a dead or failed voter. A group with too many voters only removes it.
     fn heal(&self) -> Option<Need> {
         let reason = Reason::Heal;
-        best(self.voters_to_replace().map(|from| {
+        most_feasible(self.voters_to_replace().map(|from| {
             let from = Some(from);
             if self.group.voters.len() > self.size() {
                 return Need {
@@ -70,6 +73,7 @@ impl GroupCheck<'_> {
                     to: None,
                 };
             }
+            // The nodes that the operator has requested are tried first.
             let requested = self.need(reason, from, &self.group.destination, usize::MAX);
             if requested.has_node() {
                 requested
@@ -95,12 +99,13 @@ impl GroupCheck<'_> {
         }
         let nodes = self.candidate_nodes();
         if group.is_essential {
-            // Grow only to an odd size. An even number of voters tolerates no more failures than one fewer, and has one more
-            // voter that can fail.
+            // An essential group, such as the cluster's metadata group, grows only if it can reach an odd size. Four voters, for
+            // example, tolerate no more failures than three, and have one more voter that can fail.
             let next_odd = (voters + 1) | 1;
             if next_odd > size {
                 return None;
             }
+            // Each offer describes one node that could receive a new replica.
             let offers = self.planner.offers(self.id, group, None, &nodes);
             if voters
                 + offers
@@ -159,7 +164,7 @@ impl GroupCheck<'_> {
         // A voter that is down is replaced first, because it blocks the move of any other voter.
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
         let removal_candidates = std::iter::once(down.or(least_useful)).chain(extra().map(Some));
-        best(removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)))
+        most_feasible(removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)))
     }
 
     /// Finds a move that spreads the voters over more zones.
@@ -181,12 +186,13 @@ impl GroupCheck<'_> {
             voters_sharing_a_zone().filter(|voter| zone_peers(*voter) == max_zone_peers),
         )?;
         let nodes = self.candidate_nodes();
-        let is_majority = (max_zone_peers + 1) * 2 > group.voters.len();
+        // A zone with a majority of the voters is a single point of failure, so the need is returned even without a better node.
+        let zone_has_majority = (max_zone_peers + 1) * 2 > group.voters.len();
         let can_improve = self
             .min_zone_peers(from, &nodes, Host::is_wanted)
             .is_some_and(|zone_peers| zone_peers < max_zone_peers);
         let is_movable = planner.hosts[&from].node.wish != Wish::Maintenance;
-        (is_movable && (is_majority || can_improve))
+        (is_movable && (zone_has_majority || can_improve))
             .then(|| self.need(Reason::Zones, Some(from), &nodes, max_zone_peers - 1))
     }
 
@@ -196,7 +202,7 @@ impl GroupCheck<'_> {
             .voters(|host| host.node.wish == Wish::Leaving)
             .collect();
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
-        best(leaving.into_iter().map(|from| {
+        most_feasible(leaving.into_iter().map(|from| {
             // The spread over zones may get worse only if no remaining node could preserve it.
             let nodes = self.candidate_nodes();
             let fewest = self
@@ -207,7 +213,8 @@ impl GroupCheck<'_> {
         }))
     }
 
-    /// Returns the need to replace `from`, with the best target among `nodes`.
+    /// Returns the need to replace `from`, with the best target among `nodes`. The target may have at most `max_zone_peers` zone
+    /// peers, and `usize::MAX` means no limit.
     fn need(
         &self,
         reason: Reason,
@@ -231,7 +238,7 @@ impl GroupCheck<'_> {
         }
     }
 
-    /// Returns the lowest number of other voters that an eligible replacement of `from` would share its zone with.
+    /// Returns the fewest zone peers that an eligible replacement of `from` could have, or `None` if no node is eligible.
     fn min_zone_peers(
         &self,
         from: u32,
@@ -252,7 +259,10 @@ impl GroupCheck<'_> {
         voters.min_by_key(|voter| {
             let host = &self.planner.hosts[voter];
             let zone_peers = self.planner.zone_peers(self.group, Some(*voter), *voter);
+            // The bits of a non-negative float sort in the same order as its value.
             let relative_load = (host.replicas as f64 / host.weight).to_bits();
+            // The order of removal: a node that is dead or leaving, the most crowded zone, a node that is not in maintenance, and
+            // the highest load.
             (
                 host.is_staying(),
                 Reverse(zone_peers),
@@ -287,6 +297,6 @@ impl GroupCheck<'_> {
 }
 
 /// Returns the first need that has a target node, or else the first that lacks only disk space, or else the first of all.
-fn best(needs: impl Iterator<Item = Need>) -> Option<Need> {
+fn most_feasible(needs: impl Iterator<Item = Need>) -> Option<Need> {
     needs.min_by_key(|need| (!need.has_node(), matches!(need.to, Some(Choice::NoNode))))
 }

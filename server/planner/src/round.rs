@@ -1,7 +1,8 @@
-//! Runs a planning round over the groups and cells that have changed. Plans and lists of blocked groups use the same decisions.
+//! Runs a planning round, which decides the replica moves to start or to undo.
 //!
-//! A *cell* is a set of nodes that share groups. A `Verdict` is the decision for one group. A *slot* is capacity for one more
-//! concurrent move.
+//! The nodes are divided into *cells*, and a group's replicas move within one cell. A round examines only the groups and cells that
+//! have changed. It reaches a `Verdict` for each such group, and carries out the most urgent ones first. The number of concurrent
+//! moves at a node is limited, so a move may have to wait. Dry runs (`plan`) and reports (`blocked`) use the same verdicts.
 
 use rustc_hash::FxHashSet;
 
@@ -16,9 +17,10 @@ use crate::{Blocked, Group, Health, Move, Plan, Planner, Reason, Step, WhatIf, W
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     steps: Vec<Step>,
-    /// The target nodes that a move is waiting for. Less urgent moves avoid them, because a large group would otherwise starve.
+    /// The target nodes that a move is waiting for. Less urgent moves avoid them, because a large group's move would otherwise
+    /// never start.
     pub reserved: Vec<u32>,
-    /// The voters of the groups that wait for a slot at their leader.
+    /// The voters of the groups whose move waits because their leader is busy with other moves.
     delayed: FxHashSet<u32>,
 }
 
@@ -31,7 +33,7 @@ impl Round {
 }
 
 impl Planner {
-    /// Returns the steps that are due. The planner assumes that the caller takes them, until `set_group` says otherwise.
+    /// Returns the steps that are due. The planner assumes that the caller executes them, until `set_group` reports another state.
     pub fn round(&mut self) -> Vec<Step> {
         if !std::mem::take(&mut self.needs_round) {
             return Vec::new();
@@ -42,6 +44,7 @@ impl Planner {
         self.cells
             .values_mut()
             .for_each(|cell| cell.is_stale = false);
+        // The first pass ranks the groups that need a move. The second decides each again, since earlier moves use up capacity.
         let mut groups_to_move = Vec::new();
         for id in changed {
             match self.verdict(id, &[]) {
@@ -59,12 +62,12 @@ impl Planner {
             let verdict = self.verdict(id, &round.reserved);
             self.apply(id, verdict, &mut round);
         }
-        let touched = self
+        let cells_with_changed_load = self
             .cells
             .iter_mut()
             .filter_map(|(id, cell)| std::mem::take(&mut cell.has_load_changed).then_some(*id));
-        for cell in touched.collect::<Vec<_>>() {
-            self.even_out(cell, &mut round);
+        for cell in cells_with_changed_load.collect::<Vec<_>>() {
+            self.balance_cell(cell, &mut round);
         }
         round.steps
     }
@@ -73,6 +76,7 @@ impl Planner {
     /// blocked.
     pub fn plan(&self, what_if: &WhatIf) -> Plan {
         let mut planner = self.clone();
+        // The simulation treats these nodes as dead.
         for id in &what_if.without_nodes {
             if let Some(host) = self.hosts.get(id).filter(|host| host.is_known()) {
                 let mut node = host.node.clone();
@@ -118,6 +122,7 @@ impl Planner {
         groups.dedup();
         let report = |id| match self.verdict(id, &[]) {
             Verdict::Blocked(blocked) | Verdict::BlockedBySpace(blocked) => Some(blocked),
+            // A group whose move is undone is reported only if it has lost its quorum.
             Verdict::Undo => self.lack_of_quorum(id),
             Verdict::Idle | Verdict::Start(_) | Verdict::Wait(..) => None,
         };
@@ -143,7 +148,7 @@ impl Planner {
         round.steps.push(Step::Start(id, moving));
     }
 
-    /// Returns the queued groups and the groups of stale cells, ordered by id.
+    /// Returns the queued groups, and all groups of the cells in which a node has changed. The result is ordered by id.
     fn changed_groups(&self) -> Vec<u32> {
         let stale = self.cells.values().filter(|cell| cell.is_stale);
         let groups = stale
@@ -170,7 +175,8 @@ impl Planner {
     /// Carries out the decision for a group, and records when the group must be examined again.
     fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
         self.blocked_groups.remove(&id);
-        // An essential group is examined in every round, because it depends on the nodes of all cells.
+        // An essential group, such as the cluster's metadata group, is examined in every round, because it can use the nodes of
+        // all cells.
         if self.groups[&id].group.is_essential
             || matches!(verdict, Verdict::Wait(..) | Verdict::BlockedBySpace(_))
         {
@@ -179,6 +185,7 @@ impl Planner {
         match verdict {
             // Nothing can be done in this round.
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
+            // `Wait` names the target node that is busy. `None` means that the group's leader is busy.
             Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
             Verdict::Wait(_, Some(node)) => round.reserve(node),
             Verdict::Blocked(_) => _ = self.blocked_groups.insert(id),
@@ -198,7 +205,7 @@ impl Planner {
     }
 
     /// Moves replicas off a cell's full disks, and balances the cell unless a more urgent move waits there.
-    fn even_out(&mut self, id: u32, round: &mut Round) {
+    fn balance_cell(&mut self, id: u32, round: &mut Round) {
         let cell = &self.cells[&id];
         let nodes = cell.nodes.clone();
         let has_waiting_move = |round: &Round| {
@@ -206,14 +213,16 @@ impl Planner {
                 .iter()
                 .any(|node| round.reserved.contains(node) || round.delayed.contains(node))
         };
+        // The guard stops a cell's moves while many of its nodes fail at once.
         if self.is_paused || cell.guard != Guard::Clear {
             return;
         }
-        // Balancing waits while a node is temporarily down. That node will either return with its load or be replaced, and either
-        // outcome changes the shares.
+        // Balancing waits while a node is temporarily down. That node will either return or be replaced, and either outcome
+        // changes the load that each node should have.
         let has_node_temporarily_down = self.hosts_of(cell).any(|(_, host)| {
             host.node.wish == Wish::Active && !host.is_live() && !host.needs_replacement()
         });
+        // `relieve` moves the largest groups off the disks that are nearly full.
         self.relieve(&nodes, round);
         if !has_node_temporarily_down && !has_waiting_move(round) {
             self.balance(&nodes, round);

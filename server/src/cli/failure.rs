@@ -128,7 +128,7 @@ impl Failure {
         }
     }
 
-    /// Turns a closed pipe, which is normally silent and has exit code 0, into an ordinary failure.
+    /// Turns a closed pipe into an ordinary failure, which is reported and has exit code 1. A closed pipe is otherwise silent.
     ///
     /// Subcommands that do more than print use this, because a closed pipe may have interrupted their work.
     #[must_use]
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_tells_what_failed_the_code_and_the_message() {
+    fn a_status_failure_shows_the_operation_the_code_and_the_message() {
         let status = Box::new(Status::not_found("group 7 is not here"));
         let failure = Failure::Status {
             what: "put",

@@ -34,7 +34,7 @@ pub(crate) fn fitted(mut table: Table, optional: &[&str]) -> String {
             );
         }
     }
-    // The spare width goes first to the columns that need the least to avoid wrapping.
+    // The columns that are closest to their full width get the spare width first, so that as few columns as possible wrap.
     if let Some(mut spare) = spare_width(&visible, width) {
         visible.sort_by_key(|column| column.full_width - column.min_width);
         for column in &visible {

@@ -1,7 +1,7 @@
 //! The top level of the command line. Each subcommand declares and runs its own subcommands in its module.
 //!
-//! The directory is the cluster's metadata group, and its planner places replicas on nodes. [`Given`] holds the settings of `serve`
-//! that were given as flags or environment variables.
+//! In the help texts, the "directory" is the cluster's metadata group, and the "planner" places replicas on nodes. The type
+//! [`Given`] holds the settings of `serve` that were passed as flags or environment variables.
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use multiraft_server_service::config::Given;

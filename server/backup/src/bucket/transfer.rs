@@ -15,7 +15,8 @@ use crate::Error;
 
 /// The minimum size that S3 accepts for any part but the last. Some servers also require all parts to have the same size.
 const MIN_PART_BYTES: usize = 5 << 20;
-/// The number of parts for an object of the expected size. S3 accepts 10,000, so an object may grow to twice that size.
+/// The part size is chosen so that an object of the expected size has at most this many parts. S3 accepts 10,000 parts, so the
+/// object may become twice as large as expected.
 const EXPECTED_PARTS: u64 = 5_000;
 /// The first range is small, because readers often need only the header.
 const FIRST_RANGE_BYTES: u64 = 256 << 10;
@@ -53,6 +54,7 @@ impl<'a> Upload<'a> {
             none => none.insert(bucket.request(bucket.store.put_multipart(&self.path))?),
         };
         let part = std::mem::take(&mut self.part);
+        // `Bucket::request` blocks until the future has completed.
         bucket.request(async { multipart.put_part(part.into()).await })
     }
 
@@ -156,6 +158,7 @@ impl Download {
             }
             response => response?,
         };
+        // Prefetching starts with the second range, because many readers stop after the header.
         if self.unrequested.start > FIRST_RANGE_BYTES {
             self.request(RANGE_BYTES);
         }

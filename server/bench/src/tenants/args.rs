@@ -87,6 +87,7 @@ fn parse_rate(text: &str) -> Result<f64, &'static str> {
 }
 
 impl TenantsArgs {
+    /// Rejects the flags that the chosen isolation cannot support.
     pub(super) fn check(&self, options: &Options) -> Result<(), Error> {
         let (endpoints, tenants) = (options.endpoints.len(), self.tenants as usize);
         let message = match self.isolation {

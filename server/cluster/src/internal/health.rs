@@ -1,15 +1,15 @@
-//! The health of a node, as one step function without clocks or I/O.
+//! Evaluates the health of a node, as one step function without clocks or I/O.
 //!
-//! ```text
-//! Observations ─▶ Health::step ─┬─▶ Verdicts: readiness, routing, streams, the planner, the console, the metrics
-//!       ▲                       └─▶ Actions:  peer checks, notices, progress reads, leadership transfers, log lines
-//!       └──────────── Input: the outcome of an action ◀───┘
-//! ```
+//! The node calls `Health::step` periodically with its `Observations`. Each step returns two results:
+//! - `Verdicts` are conclusions, such as "this node is isolated". They drive readiness, call routing, client streams, replica
+//!   placement, the console and the metrics.
+//! - Each `Action` is work for the node, such as checking a peer or transferring a leadership.
+//!
 //! Invariants:
 //! - A step never blocks. An action that takes time returns its outcome as an [`Input`] of a later step.
 //! - All periods are measured in time and not in steps, so an additional step is harmless.
 //! - On a healthy node with idle groups, a step examines no group and returns no action.
-//! - A missing connection counts against a peer. An existing one does not outweigh failed calls or missing progress.
+//! - A missing connection marks a peer as unhealthy. An open connection does not make up for failed calls or missing progress.
 
 mod calls;
 mod disk_space;
@@ -55,7 +55,7 @@ pub use self::verdicts::{Obstacle, Streams, Verdicts};
 
 /// The longest interval between two steps.
 pub const STEP_PERIOD: Duration = Duration::from_millis(200);
-/// The number of election timeouts within which an election, a leadership transfer or a short replay normally ends.
+/// The number of election timeouts within which an election, a leadership transfer or a short log replay normally ends.
 const SETTLING_ELECTIONS: u32 = 3;
 
 /// The settings that do not change while a node runs.
@@ -69,6 +69,7 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the time after which an election, a leadership transfer or a log replay counts as overdue.
     fn settling_time(self) -> Duration {
         self.election_time * SETTLING_ELECTIONS
     }
@@ -79,18 +80,19 @@ impl Settings {
 pub enum Action {
     /// Send a health check or probe to a peer. The outcome is [`Input::Responded`] or [`Input::NoResponse`].
     Ask(NodeId, CheckKind),
-    /// Send the parts of a disk space notice to a peer, in order. The outcome is always [`Input::Notified`], even after a
-    /// failure.
+    /// Send a notice about disk space to a peer, as these requests in order. The outcome is always [`Input::Notified`], even after
+    /// a failure.
     Notify(NodeId, Arc<[PeerRequest]>),
     /// Read the replication progress of groups that this node leads. The outcome is [`Input::Visited`].
     Visit(Scope),
-    /// Wait for a replica to apply a read index. The outcome is [`Input::TestPassed`] or [`Input::TestFailed`].
+    /// Check that a follower keeps up, by waiting for it to apply a read index. The outcome is [`Input::TestPassed`] or
+    /// [`Input::TestFailed`].
     Test(GroupId),
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
     /// Transfer the leadership of one group to a peer.
     Transfer(GroupId, NodeId),
-    /// Reject appended entries of exactly these groups, to save disk space.
+    /// Reject the appended entries of these groups, to save disk space. The set replaces any earlier one.
     Decline(Arc<BTreeSet<GroupId>>),
     /// Announce these replicas to watchers as ready, although no leader has confirmed yet that they are members.
     Announce(Vec<GroupId>),
@@ -129,7 +131,7 @@ pub struct Health {
     full_disks: FullDisks,
     leadership: Leadership,
     readiness: Readiness,
-    /// The states that were last written to the process's log.
+    /// The health states that were last logged, so that only changes produce log lines.
     journal: Journal,
     /// The time since which each replica has had no leader.
     leaderless: FirstSeenTimes<GroupId>,
@@ -202,7 +204,8 @@ impl Health {
         }
     }
 
-    /// Passes each input to its rule. Returns the progress of all led groups, if an input contains it.
+    /// Passes each input to the component that handles it. Returns the replication progress of all groups that this node leads, if
+    /// an input contains it.
     fn take_inputs(&mut self, now: Duration, inputs: Vec<Input>) -> Option<Vec<LedGroup>> {
         let mut all_led_progress = None;
         for input in inputs {
@@ -222,8 +225,8 @@ impl Health {
         all_led_progress
     }
 
-    /// Decides which peers are healthy, and whether this node is isolated. A node in trouble checks all its peers, to distinguish
-    /// its own fault from one that all nodes share.
+    /// Decides which peers are healthy, and whether this node is isolated. A node that sees a problem checks all its peers, to
+    /// distinguish its own fault from one that all nodes share.
     fn evaluate_peers(
         &mut self,
         context: StepContext,
@@ -236,12 +239,12 @@ impl Health {
             observed,
         } = context;
         let leaderless = || self.leaderless.older_than(now, settings.election_time);
-        // A group that is still being created does not count.
+        // `Standing::Current` means that the replica has caught up once. A group that is still being created does not count.
         let has_been_in_service =
             |(group, _)| observed.lookups.replica(group).standing == Standing::Current;
         let lacks_any_leader = !observed.unsettled.knows_leader
-            // A node that is enrolled in a cluster's directory also counts the directory's leader. `Confirmed` means that this
-            // leader has just responded.
+            // A node that is registered ("enrolled") in a cluster also counts the leader of the cluster's metadata group.
+            // `Confirmed` means that this leader has just responded.
             && match observed.enrolment {
                 Enrolment::None => leaderless().any(has_been_in_service),
                 Enrolment::Unconfirmed => true,
@@ -262,7 +265,7 @@ impl Health {
         verdicts.lossy_peers = self.peers.lossy();
         verdicts.reached = &observed.connected - &verdicts.lossy_peers;
         verdicts.reached.insert(settings.node);
-        // Heartbeats pass a path that drops large packets, so a known leader does not prove that such a path works.
+        // A lossy path to a peer drops large packets. Heartbeats still pass, so a known leader does not rule out isolation.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
         let is_alone = (lacks_any_leader || has_lossy_path) && self.peers.is_alone();
         self.isolated_since = is_alone.then(|| self.isolated_since.unwrap_or(now));
@@ -271,8 +274,8 @@ impl Health {
             .is_some_and(|since| now > since + settings.settling_time());
     }
 
-    /// Finds the replicas that lack a leader or a quorum, or replay for a long time. Starts to move client streams away if the
-    /// node's state has become worse.
+    /// Finds the replicas that lack a leader or a quorum, or that have been replaying their log for a long time. Starts to move
+    /// client streams to other members if the node's state has become worse.
     fn evaluate_replicas(&mut self, context: StepContext, verdicts: &mut Verdicts) {
         let StepContext {
             now,
@@ -287,6 +290,7 @@ impl Health {
             let peers_know_leader =
                 self.peers
                     .any_knows_leader(group, &members, since + settings.election_time);
+            // A replica is cut off if it knows no leader while the other members may still have one.
             if peers_know_leader || (is_minority && !settings.is_etcd_member) {
                 verdicts.cut_off.insert(group);
             }
@@ -322,6 +326,7 @@ impl Health {
             led.filter_map(|group| lookups.members(group))
                 .any(has_target)
         };
+        // `declined` has the groups whose entries this node rejects to save disk space.
         if verdicts.declined.is_empty() && !self.last.declined.is_empty() {
             self.leadership.on_declining_ended(context.now);
         }

@@ -1,14 +1,14 @@
 //! Chooses the replica that serves a client's call.
 //!
-//! ```text
-//! serves_here? ─ no ─▶ each member by rank: takes(First)? ─ none ─▶ last_resorts: takes(LastResort)? ─ none ─▶ here, or error
-//! ```
-//! A group without a fit replica is thus served by the best one that it has.
+//! 1. The node serves the call itself if its replica is fit, and is not leaving the group (`serves_here`).
+//! 2. Otherwise, the node offers the call to the other members in the order of `rank`. Only a fit member accepts it.
+//! 3. If all decline, the node offers the call again to those that are fitter than its own replica (`last_resorts`).
+//! 4. If none of those accepts, the local replica serves the call, or the call fails.
 //!
-//! `docs/internals/cluster.md#routing` lists the criteria by which the members are ranked.
+//! A group without a fit replica is thus served by the best one that it has. `docs/internals/cluster.md#routing` lists the
+//! criteria by which the members are ranked.
 //!
-//! A group's record comes from the cluster's directory. A pinned group is one whose members the operator manages, so the planner
-//! moves none of its replicas.
+//! A `GroupRecord` is the cluster's metadata about a group. It lists the voters, and any replica move that is in progress.
 
 use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::GroupRecord;
@@ -16,10 +16,10 @@ use multiraft_proto::cluster::GroupRecord;
 /// How well a replica can serve, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fitness {
-    /// The replica serves.
+    /// The replica can serve the call without delay.
     Fit,
-    /// The replica leads on a full disk. It has all entries, so it can serve reads. A full follower may never get the last
-    /// entries.
+    /// The replica is the leader, and its disk is full. It has all entries, so it can serve reads. A follower with a full disk
+    /// may never get the last entries.
     FullLeader,
     /// A call would wait for a leader, or until the replica has caught up.
     Waiting,
@@ -32,13 +32,13 @@ pub enum Fitness {
 /// The round in which a member is offered a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Round {
-    /// The member takes the call only if it is fit, because another member may be.
+    /// The member accepts the call only if it is fit. Otherwise it declines, so that the other members are tried.
     First,
-    /// No member is fit, so any member with a usable replica takes the call.
+    /// No member is fit, so any member with a usable replica accepts the call.
     LastResort,
 }
 
-/// The facts by which a forwarding node ranks another member.
+/// A member to which a call could be forwarded, with the facts that rank it. The name is unrelated to Raft elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
     /// The member.
@@ -47,11 +47,11 @@ pub struct Candidate {
     pub is_down: bool,
     /// Whether the member has recently declined a call of the group or been slow with one, or its node is in maintenance.
     pub was_recently_slow: bool,
-    /// Whether the member is in this node's zone. For a group without a record, whether it has a Raft connection to this node.
+    /// Whether the member is in this node's zone. If the group has no record, a Raft connection to this node counts instead.
     pub is_near: bool,
 }
 
-/// Whether a node is a voter that no move is removing.
+/// Whether a node is a voter of the group, and is not being removed by a replica move.
 ///
 /// A replica that is being removed should not serve: it would not learn the outcome of a write that it has passed to its leader.
 pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
@@ -61,6 +61,7 @@ pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
 
 /// Whether a node serves its own client without trying another member. `record` is the group's record, if the group is live.
 pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
+    // The operator manages the members of a pinned group, so its record is not checked.
     own == Fitness::Fit && record.is_none_or(|record| record.is_pinned || stays(record, node))
 }
 
@@ -83,7 +84,7 @@ pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<>
     )
 }
 
-/// Whether a member takes a forwarded call.
+/// Whether a member with this fitness accepts a forwarded call in this round.
 pub fn takes(fitness: Fitness, round: Round) -> bool {
     match round {
         Round::First => fitness == Fitness::Fit,
@@ -105,7 +106,7 @@ pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<N
     declined.into_iter().map(|(node, _)| node).collect()
 }
 
-/// Returns the member that leads whenever it is healthy.
+/// Returns the voter that should lead the group whenever it is healthy. The group id selects it, which spreads the leaders.
 fn preferred_leader(record: &GroupRecord) -> Option<NodeId> {
     let index = (record.group_id as usize).checked_rem(record.nodes.len())?;
     NodeId::new(record.nodes[index])
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fit_replica_that_stays_serves_without_asking() {
+    fn a_call_is_served_locally_only_by_a_fit_voter_that_is_not_leaving() {
         for (id, own, want) in [
             (1, Fit, true),
             (1, Waiting, false),
@@ -153,8 +154,8 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_down_or_late_ranks_behind_even_if_it_is_the_preferred_leader() {
-        for (down, late, want) in [
+    fn a_down_or_slow_member_ranks_lower_even_if_it_is_the_preferred_leader() {
+        for (down, slow, want) in [
             (1, 0, [5, 4, 3, 2, 1]),
             (5, 0, [4, 1, 3, 2, 5]),
             (1, 5, [4, 3, 5, 2, 1]),
@@ -166,7 +167,7 @@ mod tests {
                     Candidate {
                         node,
                         is_down,
-                        was_recently_slow: node.get() == late,
+                        was_recently_slow: node.get() == slow,
                         is_near,
                     },
                     Some(&record()),
@@ -177,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_last_resort_is_fitter_than_the_replica_here() {
+    fn only_members_fitter_than_the_local_replica_are_tried_again() {
         for (own, want) in [
             (Unable, &[3, 1][..]),
             (Sick, &[3]),

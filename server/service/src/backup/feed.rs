@@ -1,14 +1,16 @@
 //! A feed: the task that uploads ("ships") one group to the backup bucket during one term of leadership.
 //!
-//! A base is a whole copy of the group, and a slice holds later changes. A chain is a base and the slices that follow it.
-//! Each upload reads from a cut, which is a consistent view of the group between two entries.
+//! The backup of a group is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*).
 //!
-//! A node ships a group once it leads it, has applied an entry of its term, and has decrypted the directory's newest records. It
-//! first lists the bases, and the slices after the newest one. The end of that chain becomes the feed's position, if the group's
-//! history contains the chain.
+//! The feed starts once the leader has applied an entry of its term, and the node has decrypted the newest backup of the cluster's
+//! metadata records. It first lists the bucket to find the end of the newest chain. If that chain matches the group's history, its
+//! end becomes the feed's *position*.
 //!
-//! One round in each interval then adds a slice from that position.
-//! `docs/internals/backup.md#shipping` lists the cases in which the node uploads a base instead, or nothing.
+//! The feed then runs one round per backup interval. A round takes a *cut*, which is a consistent view of the group between two log
+//! entries. It uploads the changes between the position and the cut as a slice.
+//! `docs/internals/backup.md#shipping` lists the cases in which a round uploads a base instead, or nothing.
+//!
+//! All feeds of a node share one `Shipper`, which holds the settings and the limits on concurrent uploads.
 
 mod listing;
 
@@ -32,7 +34,7 @@ use tokio::time::{Instant, sleep};
 use super::Trigger::{self, Interval};
 use super::{SECOND, Shipper, sleep_until_slot};
 
-/// The base of a group above this size needs a permit for large transfers.
+/// A group above this size needs an additional permit to upload a base, or a slice that is overdue.
 const LARGE_BYTES: u64 = 8 << 20;
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
@@ -49,8 +51,8 @@ pub(super) struct Feed {
     first_version: Option<Version>,
     /// The timeline (the branch of the group's history) that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
-    /// Samples of the group's revision over time ("marks"), by which a restore finds the revision for a time. They also record
-    /// since when the bucket is behind.
+    /// Samples of the group's revision over time, by which a restore finds the revision for a time. `Marks` also stores the time of
+    /// the oldest change that is not uploaded yet.
     pub marks: Mutex<Marks>,
     /// Locked from taking a cut until the position has advanced to that cut.
     progress: Arc<tokio::sync::Mutex<Progress>>,
@@ -58,7 +60,7 @@ pub(super) struct Feed {
     base_lock: Arc<tokio::sync::Mutex<()>>,
     /// Whether a base is required, because no slice can continue the chain in the bucket.
     has_gap: AtomicBool,
-    /// Whether the position follows a base that is still uploading.
+    /// Whether the base at the start of the current chain is still being uploaded.
     lacks_base: AtomicBool,
     /// Whether the next round must list the bucket to find the position.
     needs_listing: AtomicBool,
@@ -68,18 +70,18 @@ pub(super) struct Feed {
     error: Mutex<Option<String>>,
 }
 
-/// How far the bucket has the group.
+/// The part of the group's history that is already in the bucket.
 #[derive(Default)]
 struct Progress {
     position: Option<Position>,
-    /// The last revision of a chain that could not be shown to belong to the group's history. No slice may continue that chain.
+    /// The last revision of a chain that may not belong to the group's history. No slice may continue that chain.
     unproven: Option<i64>,
-    /// The version of the group that the bucket has.
+    /// The version of the group's state at the last upload. An equal version means that there is nothing new to upload.
     version: Option<Version>,
 }
 
 impl Progress {
-    /// Advances to the end of a shipment, which is one cut with its metadata.
+    /// Advances to the end of a `Shipment`, which is one cut with the metadata for its upload.
     fn advance_to(&mut self, position: Position, shipment: &Shipment) {
         (self.position, self.version) = (Some(position), Some(shipment.cut.version));
         self.unproven = None;
@@ -88,9 +90,9 @@ impl Progress {
 
 /// The result of one round.
 enum Outcome {
-    /// The leader has applied no entry of its term, so its state may be older than the bucket's, or of another timeline.
+    /// The leader has applied no entry of its term yet. Its state may be older than the backup, or belong to another timeline.
     NotReady,
-    /// The backup cannot advance until a round runs with the permits for a base.
+    /// The backup cannot advance until a base is uploaded, which needs a round with `Streams::Both`.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
@@ -136,7 +138,8 @@ impl Feed {
         (lag, self.error.lock().clone())
     }
 
-    /// Whether the next round only checks the uploads of an earlier leader.
+    /// Whether the group is unchanged since this feed began, and the next round would only verify an earlier leader's uploads. A
+    /// stopping node handles such groups last.
     pub(super) fn only_checks(&self, version: Option<Version>) -> bool {
         self.needs_listing.load(SeqCst) && version.is_some() && version == self.first_version
     }
@@ -158,7 +161,7 @@ impl Feed {
         period / TIMER_SLOTS * (self.group.0 % TIMER_SLOTS)
     }
 
-    /// Runs the feed's three loops, once the node has read the directory's records from the bucket.
+    /// Runs the feed's three loops, once the node has read the cluster's metadata records from the bucket.
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
         if shipper
             .records
@@ -206,7 +209,7 @@ impl Feed {
         }
     }
 
-    /// Periodically deletes the objects that are older than the retention needs.
+    /// Periodically deletes the group's objects that the retention policy no longer needs.
     async fn prune(&self, shipper: &Arc<Shipper>) {
         let keep = shipper.settings.keep;
         let prune = || async {
@@ -218,6 +221,7 @@ impl Feed {
             });
             let pruned = pruning.await;
             let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
+            // Pruning reads the oldest base that it keeps. An unreadable one calls for a new base.
             self.needs_base.fetch_or(is_unreadable, SeqCst);
             // The next listing detects missing objects, and a base that is due because of its age.
             self.needs_listing.store(true, SeqCst);
@@ -227,7 +231,8 @@ impl Feed {
         shipper.prune_periodically(schedule, prune).await;
     }
 
-    /// Uploads the remaining changes, and a missing base only if the node is stopping. A failure is counted and logged.
+    /// Uploads the remaining changes when the feed ends. A missing base is uploaded only if the node is stopping. A failure is
+    /// counted and logged.
     pub(super) async fn end(
         self: Arc<Self>,
         shipper: Arc<Shipper>,
@@ -264,7 +269,9 @@ impl Feed {
         }
     }
 
-    /// Runs one round. It acquires its permits before it takes a cut, so a waiting group holds no memory.
+    /// Runs one round. `Streams::Slice` allows only a slice, and `Streams::Both` also allows a base.
+    ///
+    /// The round acquires its permits before it takes a cut, so a waiting group holds no memory.
     async fn ship(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
@@ -292,7 +299,7 @@ impl Feed {
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
-                // The claim tells the next backup heartbeat that the group's backup is complete up to now.
+                // The node's next heartbeat in the bucket will state ("claim") that the group's backup is complete up to now.
                 shipper.claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
@@ -304,6 +311,7 @@ impl Feed {
             (base_guard, large_permit, acquire(&shipper.uploads).await),
             Arc::clone(self),
         );
+        // `work` runs the closure on a thread that may block.
         let round = shipper.work(move |shipper, archive| {
             let _permits = permits;
             let outcome = this.round(shipper, archive, progress, streams, trigger);
@@ -313,6 +321,7 @@ impl Feed {
         round.await
     }
 
+    /// Stores or clears the feed's error. A failure also forces a new listing, and corrupt local data is reported to the host.
     fn on_outcome(&self, shipper: &Shipper, outcome: &Result<Outcome, Error>) {
         match outcome {
             Ok(Outcome::NotReady | Outcome::AwaitsBase) => {}
@@ -355,6 +364,7 @@ impl Feed {
         let Some(shipment) = self.cut(shipper, progress.position, streams, lacks_base)? else {
             return Ok(Outcome::NotReady);
         };
+        // `after` is `None` if the cut has no slice, for example because a compaction has dropped some of the changes.
         let continued = progress.position.filter(|_| shipment.cut.after().is_some());
         self.has_gap.store(continued.is_none(), SeqCst);
         let Some(mut position) = continued else {
@@ -365,6 +375,7 @@ impl Feed {
             return self.begin_chain(shipper, archive, progress, &shipment);
         };
         archive.put_slice(&mut position, &shipment)?;
+        // The group may have been erased during the upload. The new object is then deleted again.
         shipper.retract_if_purged(archive, &shipment)?;
         let is_base_due = trigger == Trigger::RequestForBase
             || self.needs_base.load(SeqCst)
@@ -390,9 +401,10 @@ impl Feed {
 
     /// Begins a new chain with a base, because no slice can continue the previous chain.
     ///
-    /// Slices continue from the base's cut at once. Otherwise: 1. the upload takes longer than the group keeps its
-    /// history; 2. the base's last revision is compacted before the upload ends; 3. another base is needed, and this
-    /// repeats for ever.
+    /// Later slices continue from the base's cut without waiting for its upload. Otherwise:
+    /// 1. the upload takes longer than the group keeps its history;
+    /// 2. the base's last revision is compacted before the upload ends;
+    /// 3. another base is needed, and this repeats forever.
     fn begin_chain(
         &self,
         shipper: &Shipper,
@@ -412,6 +424,7 @@ impl Feed {
         self.needs_listing.fetch_or(outcome.is_err(), SeqCst);
         self.lacks_base.store(false, SeqCst);
         let outcome = outcome?;
+        // The revisions between the previous chain's end and the compaction point are in no object.
         if let Some(before) = before.filter(|it| it + 1 < shipment.cut.compacted()) {
             shipper.gaps.inc();
             tracing::warn!(group = %self.group, after = before, before = shipment.cut.compacted(), "the backup has a gap");
@@ -439,7 +452,7 @@ impl Feed {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
-        // The revision may have changed since the last sample. The object must record that the idle period has ended.
+        // The revision may have changed since the last sample. A new sample keeps a restore from treating that time as idle.
         let (marks, is_thinned) = {
             let mut marks = self.marks.lock();
             marks.sample(time, Some(revision));

@@ -1,7 +1,7 @@
-//! Lists the bucket to find the points to which a tenant can be restored.
+//! Lists the backup bucket to find the revisions to which a group can be restored.
 //!
-//! A tenant keeps its identity when a restore replaces its group, so it can have had several groups. A timeline is one branch of a
-//! group's history.
+//! A restore replaces a group with a new one that has the same owner (tenant). The listing therefore covers all groups that the
+//! tenant has had. A timeline is one branch of a group's history. `Shipper` is the node's backup uploader.
 
 use std::sync::Arc;
 
@@ -22,14 +22,15 @@ impl Shipper {
         let bucket = Arc::clone(&self.bucket);
         let permit = Arc::clone(&self.listings).acquire_owned().await;
         let listing = tokio::task::spawn_blocking(move || {
-            let _permit = permit; // the listing continues if its caller is cancelled
+            let _permit = permit; // held by the task, which outlives a cancelled caller
             list(&Archive { bucket, directory }, &tenant_groups)
         });
         let listed = listing.await.unwrap_or(Err(Error::Closed));
         listed.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Returns the directory's id, and the ids of all groups that this group's tenant has had.
+    /// Returns the id of the cluster's directory (its metadata group), under which the bucket stores the cluster's backups. Also
+    /// returns the ids of all groups that this group's tenant has had.
     fn tenant_groups(&self, group: u32) -> Option<(u64, Vec<u32>)> {
         let catalog = self.node.gate.backend().catalog();
         let directory = catalog.cluster()?.directory_id;
@@ -41,6 +42,7 @@ impl Shipper {
     }
 }
 
+/// Returns the restorable revision ranges of these groups, each with its timeline. The call blocks on the bucket.
 fn list(archive: &Archive, groups: &[u32]) -> Result<Vec<(Timeline, Range)>, Error> {
     let mut found = Vec::new();
     for &group in groups {

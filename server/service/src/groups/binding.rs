@@ -1,8 +1,9 @@
-//! The binding of a long-running call to its group.
+//! Ends a long-running call, such as a watch, when its group is renamed or deleted.
 //!
-//! A call chooses its group once, but a group can be renamed or deleted while the call runs. The call then ends. Otherwise: 1. a
-//! client watches `orders`; 2. a restored group takes over the name; 3. the client writes to the new group
-//! and watches the old one.
+//! A call resolves its group only once, at its start. If the call outlived a rename:
+//! 1. a client watches `orders`;
+//! 2. a restored group takes over that name;
+//! 3. the client writes to the new group, but still watches the old one.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::Credentials;
@@ -15,7 +16,7 @@ use crate::error::BackendError;
 
 /// A call's group, and the name by which the client chose it.
 pub(crate) struct Binding<B> {
-    /// The gate of this call, which holds the chosen name.
+    /// The entry point through which etcd requests reach their groups. This copy also stores the name that the client has sent.
     pub gate: Gate<B>,
     pub group: GroupId,
 }
@@ -23,12 +24,14 @@ pub(crate) struct Binding<B> {
 impl<B: Backend> Binding<B> {
     /// Binds a request to its group, which must be on this node. Also returns the sender's credentials.
     pub fn of<T>(gate: &Gate<B>, request: &Request<T>) -> Result<(Self, Credentials), Status> {
-        let (gate, group, from) = gate.enter(request)?;
+        // `enter` resolves the request's group, and checks that this node can serve it.
+        let (gate, group, credentials) = gate.enter(request)?;
         match gate.backend().check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
+            // Only a missing replica prevents the binding.
             Ok(_) | Err(_) => {}
         }
-        Ok((Self { gate, group }, from))
+        Ok((Self { gate, group }, credentials))
     }
 
     /// Fails with UNAVAILABLE if the name or id that the client has sent no longer selects the group. etcd's clients open a new
@@ -46,7 +49,7 @@ impl<B: Backend> Binding<B> {
                 .filter(|name| !self.name_selects_group(name))
             {
                 format!("group {group} was renamed or deleted, and is no longer called {name}")
-            // A fence is a log entry after which the group refuses its former name, or all clients.
+            // A fence is a log entry after which the group rejects calls that use its former name, or rejects all calls.
             } else if self.gate.has_fence(group) {
                 return self.gate.check_fence(group);
             } else {
@@ -66,6 +69,7 @@ impl<B: Backend> Binding<B> {
 
     /// Waits until [`Self::check`] fails, and returns its status.
     pub async fn broken(&self) -> Status {
+        // The alarm fires when the group's name changes, and each second while the group is out of service on this node.
         let group_changed = self.gate.alarm(self.group);
         loop {
             let notified = group_changed.notified();
@@ -76,9 +80,9 @@ impl<B: Backend> Binding<B> {
         }
     }
 
-    /// Runs `call` for as long as the binding holds and the local replica receives the group's writes.
+    /// Runs `call`, and cancels it if [`Self::check`] fails or if the client should move to another member (`Gate::evicted`).
     ///
-    /// A result that arrives after the binding broke is discarded.
+    /// A result is discarded if the check fails when it arrives.
     pub async fn guard<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,

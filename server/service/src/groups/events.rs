@@ -5,8 +5,11 @@
 //! Invariants:
 //! - A watcher sees each event exactly once, and never before the state that it changes. Subscribing and
 //!   publishing hold one lock.
-//! - A watcher that falls out of the bounded ring buffer ([`feed`]) is told how many events it has lost.
+//! - Events pass through a bounded ring buffer ([`feed`]). A watcher that falls too far behind is told how many events it has lost.
 //! - Neither a slow watcher nor a large number of watchers delays the publisher.
+//!
+//! The first events of a new replica are withheld until its group has accepted ("admitted") it as a member. Until then, the replica
+//! cannot tell a new group from a wiped disk.
 
 mod admission;
 pub mod feed;
@@ -43,14 +46,14 @@ const MAX_LEADERS: usize = 16;
 /// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
-    /// The incarnation (random id) of the node's data directory. If it is `None`, no event of a new replica is withheld
-    /// ([`admission`]).
+    /// The random id of the node's data directory. A replica counts as admitted once its group's membership records this id. If it
+    /// is `None`, no events are withheld ([`admission`]).
     incarnation: Option<u64>,
     node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
     /// Signals an addition to [`NodeState::newly_connected`].
     peer_connected: Notify,
-    /// Signals that a replica in [`NodeState::replays`] may have learnt of a leader.
+    /// Signals that a replica in [`NodeState::replays`] may now know its leader.
     replay_may_have_leader: Notify,
 }
 
@@ -60,11 +63,12 @@ struct NodeState {
     groups: BTreeMap<GroupId, GroupState>,
     /// The groups that this node has left and that continue on other nodes, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
-    /// The open connections. One node may have several for snapshots. No list is empty.
+    /// The open connections of each peer and kind, each with its address and the event that announced it. One peer may have
+    /// several for snapshots. No list is empty.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
     /// See [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
-    /// The replicas that have loaded a state, and have not caught up with their leader since. That phase is called a replay.
+    /// The replicas that have loaded their state, and have not yet caught up with their leader. That phase is called a replay.
     replays: BTreeMap<GroupId, replays::Replay>,
     /// The replicas that have lost their leader.
     leaderless: BTreeSet<GroupId>,
@@ -77,7 +81,7 @@ struct NodeState {
 }
 
 impl NodeState {
-    /// Drops the pending catch-up and admission of a replica that has stopped.
+    /// Forgets the pending replay and admission of a replica that has stopped.
     fn end_service(&mut self, group: GroupId) {
         self.replays.remove(&group);
         self.unadmitted.remove(&group);
@@ -121,7 +125,7 @@ impl GroupState {
         self.members.iter().any(is_ready)
     }
 
-    /// Adds an entry to the leader history. Consecutive terms without a leader share one entry.
+    /// Adds an entry to the leader history. Consecutive terms without a leader share one entry, whose `node_id` is 0.
     fn record_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
         if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
             return;
@@ -155,7 +159,7 @@ impl EventHub {
         }
     }
 
-    /// Records groups that the node left before this start, and that continue on other nodes.
+    /// Records groups that the node left before its last restart, and that continue on other nodes.
     pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
         self.left_to(
             groups
@@ -164,7 +168,7 @@ impl EventHub {
         );
     }
 
-    /// As [`Self::left_before`], with the last known members of each group.
+    /// Does the same as [`Self::left_before`], and also records the last known members of each group.
     pub(crate) fn left_to(&self, groups: impl IntoIterator<Item = (GroupId, Membership)>) {
         let groups = groups
             .into_iter()
@@ -283,6 +287,7 @@ impl EventSink for EventHub {
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
                     let members: Vec<Event> = kinds.map(|kind| timestamped(now, kind)).collect();
+                    // `on_loaded` decides whether the replica's events are withheld. `publish_state` skips withheld events.
                     self.on_loaded(&mut node_state, group, &membership);
                     for event in &members {
                         self.publish_state(&node_state, group, event.clone());
@@ -296,6 +301,7 @@ impl EventSink for EventHub {
                     membership,
                     changed,
                 } => {
+                    // A membership that records this node's incarnation proves the replica's admission.
                     if self.is_recorded_in(&membership) {
                         self.on_admitted(&mut node_state, group, now);
                     }
@@ -332,6 +338,7 @@ impl EventSink for EventHub {
                     group_state.leader = Some((term, leader, event.clone()));
                     node_state.record_leader(group, leader);
                     self.publish_state(&node_state, group, event);
+                    // Winning an election also proves the replica's admission.
                     if leader == Some(self.node) {
                         self.on_admitted(&mut node_state, group, now);
                     }
@@ -349,12 +356,14 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
+                    // Some errors mean that the replica stops serving but keeps its data.
                     if let Some(withdrawal) = Withdrawal::of(&error) {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
                     let members = &mut node_state.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
-                    // A withheld leader event would otherwise never be sent, because the next one is dropped as a duplicate.
+                    // The withheld events are published now. A withheld leader event would otherwise never be sent, because
+                    // the next one is dropped as a duplicate.
                     self.release(&mut node_state, group, now);
                     node_state.end_service(group);
                 }
@@ -445,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_watcher_sees_the_present_and_then_each_change_once() {
+    fn a_new_watcher_gets_the_current_state_and_then_each_change_once() {
         let hub = EventHub::new(node(1));
         hub.on_events(vec![leader(1, 0), leader(1, 2)]);
         let address = PeerAddress {
@@ -457,19 +466,19 @@ mod tests {
         let (node_state, mut live) = hub.subscribe();
         assert_eq!(node_state.len(), 2, "the last leader and the connection");
         hub.on_events(vec![leader(1, 2), leader(2, 3)]);
-        let mut look = || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(Some(Ok(event))) = look() else {
+        let mut poll_event = || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Some(Ok(event))) = poll_event() else {
             panic!("no event")
         };
         let Some(Kind::LeaderUpdated(event)) = event.event else {
             panic!("not a leader event")
         };
         assert_eq!((event.group_id, event.term, event.leader), (7, 2, 3));
-        assert!(look().is_pending(), "the repeated leader is no news");
+        assert!(poll_event().is_pending(), "the repeated leader is no news");
     }
 
     #[test]
-    fn a_group_that_went_on_without_this_node_is_elsewhere() {
+    fn a_group_is_elsewhere_if_this_node_has_left_it_and_other_members_remain() {
         let hub = EventHub::new(node(1));
         let group = GroupId(7);
         let member = Member {

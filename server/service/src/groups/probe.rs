@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 /// How long callers wait for a query, counted from the query's start.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A query that is run repeatedly, and its last result. It occupies at most one blocking thread, and no thread of the runtime.
+/// Runs a blocking query on demand, and caches its last result. At most one query runs at a time, on a blocking thread.
 #[derive(Default)]
 pub(crate) struct Probe<T>(Mutex<State<T>>);
 
@@ -21,7 +21,8 @@ struct State<T> {
 }
 
 impl<T: Clone + Send + 'static> Probe<T> {
-    /// Runs the query, and returns its result. The previous result is returned while the query hangs.
+    /// Starts `query`, unless an earlier one is still running, and waits for the running query. After a timeout, the previous
+    /// result is returned.
     pub async fn ask(&self, query: impl FnOnce() -> T + Send + 'static) -> T {
         let State {
             last_result,
@@ -50,7 +51,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_question_that_hangs_gets_the_last_answer_and_no_second_thread() {
+    async fn a_hanging_query_returns_the_previous_result_and_no_second_query_starts() {
         let (probe, (release, held)) = (Probe::default(), std::sync::mpsc::channel());
         while probe.ask(|| 1).await != 1 {}
         assert_eq!(probe.ask(move || held.recv().unwrap_or(0)).await, 1);

@@ -1,7 +1,10 @@
-//! The steps of a node's start that involve the cluster's directory, the group that lists all nodes and groups.
+//! Gives a starting node its id, and registers ("enrols") it in the cluster.
 //!
-//! Enrolment binds a node id to one data directory.
-//! A seat is a machine's fixed number, under which each new disk gets a new node id.
+//! The cluster's *directory* is the Raft group that stores a record for each node and group. Each node keeps a local copy of those
+//! records. Enrolment ties a node id to the random id (incarnation) of one log, so that a wiped disk cannot reuse the node id.
+//!
+//! A node can be started with a *seat* instead of an id. A seat is a machine's fixed number, and the directory assigns the machine
+//! a new node id whenever its disk is replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,26 +22,28 @@ use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
-/// How long a seat with an empty disk waits for its id. A node whose id seems to be in use retries for the same time.
+/// How long a node with a seat and an empty disk waits for its id. A node whose id seems to be in use retries for the same time.
 pub(super) const ID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a start waits for its enrolment, or for a current copy of the records. The node serves afterwards in any case.
+/// How long a starting node waits for its enrolment, or for a current copy of the records. After a timeout, it serves anyway.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn refused(status: &Status) -> NodeError {
     NodeError::Enrolment(status.message().to_owned())
 }
 
-/// Returns the node's id. A seat uses the id in its data directory, or else asks the cluster for one.
+/// Returns the node's id. A node with a seat uses the id that is stored in its log, or else asks the cluster for one.
 pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError> {
     let (config, seat) = match settings.identity {
         Identity::Node(node) => return Ok(node),
         Identity::Seat(seat) => (&settings.config, seat),
     };
     let stored = stored_identity(&config.log_dir())?;
+    // Seat 3 owns the ids 3, 3 + `SEAT_STRIDE`, and so on.
     if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
         Ok(stored.node)
     } else if stored.is_none() && !settings.join.is_empty() {
+        // The node has no id yet, so this connection uses the seat as its id, and a placeholder as its incarnation.
         let transport_config = multiraft_transport::Config {
             authentication: authentication(&config.peers)?,
             port: config.raft_port,
@@ -63,11 +68,12 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
             NodeError::Enrolment(format!("the cluster's directory has given seat {seat} no id: start again when it has a leader"))
         })
     } else {
+        // A seat's first node id is the seat's own number.
         Ok(seat)
     }
 }
 
-/// Opens the local copy of the records. Fails if they bind this node's id to another data directory.
+/// Opens the local copy of the records. Fails if they tie this node's id to another log.
 pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalRecords>, NodeError> {
     let path = config.data_dir.join(FILE);
     let records = LocalRecords::open(&config.data_dir).map_err(|error| {
@@ -90,7 +96,7 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
     Ok(Arc::new(records))
 }
 
-/// Enrols a node without groups, and updates its copy of the records, each within a short timeout.
+/// Enrols the node if it has no groups yet, and updates its copy of the records. Each step has a short timeout.
 /// Fails if the node can never be enrolled.
 pub(super) async fn enrol_and_sync(
     agent: &Agent,
@@ -99,7 +105,7 @@ pub(super) async fn enrol_and_sync(
 ) -> Result<(), NodeError> {
     if settings.waits_for_cluster {
         let files = SeatFiles(&settings.config.data_dir);
-        // The seat has accepted an operator's order to create ("found") the cluster.
+        // If this node has accepted an operator's request to create the cluster, it now creates ("founds") the directory.
         if let Some(request) = files.accepted()? {
             agent
                 .found_alone(&request)
@@ -123,7 +129,8 @@ pub(super) async fn enrol_and_sync(
             Ok(_) | Err(_) => break,
         }
     }
-    // Without this update, a node that was down would route by stale names and accept revoked credentials.
+    // `search` looks for the directory's leader, and applies the records in the responses. A node that was down would otherwise
+    // route by stale names and accept revoked credentials.
     drop(timeout(START_TIMEOUT, agent.search()).await);
     Ok(())
 }

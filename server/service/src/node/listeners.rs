@@ -1,4 +1,6 @@
 //! Opens the listeners of the API and of the metrics pages.
+//!
+//! A node can run in place of one etcd member (`EtcdMember`). It then listens on all the URLs that etcd's flags list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +20,7 @@ type Purpose = (&'static str, &'static str);
 pub(super) const API: Purpose = ("the API", "--api-port");
 pub(super) const METRICS: Purpose = ("metrics", "--metrics-port");
 
-/// Opens a listener. An etcd member may also name a Unix socket.
+/// Opens a listener. If the node runs as an etcd member, `host` may also be a Unix socket.
 pub(super) async fn listen(
     settings: &NodeSettings,
     host: &str,
@@ -38,7 +40,8 @@ pub(super) async fn listen(
     })
 }
 
-/// Opens an additional listener. A Unix socket that fails is skipped, because some manifests name one in a read-only directory.
+/// Opens an additional listener. A Unix socket that cannot be opened is skipped, because some deployment manifests put one in a
+/// read-only directory.
 async fn listen_additional(
     settings: &NodeSettings,
     address: &Listen,
@@ -57,14 +60,15 @@ async fn listen_additional(
     }
 }
 
-/// Returns the protocols and the TLS mode for one address of an etcd member. An address may be listed with both schemes.
+/// Returns the protocols and the TLS mode for one address of an etcd member. An address that is listed with both `http` and
+/// `https` detects TLS on each connection.
 fn listen_options(member: &EtcdMember, host: &str, port: u16) -> ListenOptions {
-    let is_this_address = |one: &Listen| one.host == host && one.port == port;
+    let is_this_address = |listen: &Listen| listen.host == host && listen.port == port;
     let is_listed = |has_tls| {
         member
             .listeners
             .iter()
-            .any(|one| is_this_address(one) && one.has_tls == has_tls)
+            .any(|listen| is_this_address(listen) && listen.has_tls == has_tls)
     };
     let mut options = ListenOptions::default();
     options.protocols = Protocols {
@@ -86,6 +90,7 @@ pub(super) async fn open(
         return Ok(());
     };
     api_listener.options = listen_options(member, &config.api_host, config.api_port);
+    // `is_plain` exempts an address from the node's TLS configuration, so it stays false if there is none.
     api_listener.options.is_plain &= config.tls.is_some();
     let mut opened_addresses = BTreeSet::from([(&config.api_host, config.api_port)]);
     for address in &member.listeners {
@@ -106,7 +111,7 @@ pub(super) async fn serve_metrics(
     settings: &NodeSettings,
     page: &Arc<Metrics>,
 ) -> Result<Vec<JoinHandle<()>>, NodeError> {
-    let own = settings.config.metrics_port.map(|port| Listen {
+    let metrics_port_address = settings.config.metrics_port.map(|port| Listen {
         host: settings.config.api_host.clone(),
         port,
         has_tls: false,
@@ -116,7 +121,7 @@ pub(super) async fn serve_metrics(
         .member()
         .map_or(&[][..], |member| &member.metrics);
     let mut tasks = Vec::new();
-    for address in own.iter().chain(member_addresses) {
+    for address in metrics_port_address.iter().chain(member_addresses) {
         if let Some(listener) = listen_additional(settings, address, METRICS).await? {
             let tls = page.node.certificates.clone().filter(|_| address.has_tls);
             tasks.push(tokio::spawn(metrics::serve_with(

@@ -25,7 +25,8 @@ enum Cgroup {
     V2(PathBuf),
 }
 
-/// Returns the process's cgroups for one controller, with their ancestors. In a container, only the last of these paths exists.
+/// Returns the process's cgroups for one controller, each followed by its ancestors. In a container, only the root cgroup's
+/// directory exists, and reads of the others return `None`.
 fn cgroups(root: &Path, controller: &str) -> Vec<Cgroup> {
     let mount = root.join("sys/fs/cgroup");
     let memberships = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
@@ -58,7 +59,7 @@ impl Cgroup {
     fn memory_limit(&self) -> Option<u64> {
         match self {
             Self::V1(_) => {
-                // This field includes the ancestors that a container cannot see.
+                // `hierarchical_memory_limit` includes the limits of ancestors that a container cannot see.
                 let stat = self.read("memory.stat").unwrap_or_default();
                 number_in(&stat, "hierarchical_memory_limit")
                     .or_else(|| self.number("memory.limit_in_bytes"))
@@ -103,7 +104,7 @@ impl Cgroup {
 pub(crate) struct MemoryLimit {
     /// The lowest limit, or else the machine's memory. `None` if the system reports neither.
     pub bytes: Option<u64>,
-    /// The cgroups with a limit below the machine's memory.
+    /// The cgroups whose limit is below the machine's memory, each with that limit in bytes.
     limited: Vec<(Cgroup, u64)>,
     process_status: PathBuf,
 }
@@ -134,8 +135,8 @@ impl MemoryLimit {
 
     /// Returns the bytes that the process can still allocate before it reaches a limit. An unreadable file counts as zero usage.
     ///
-    /// Programs outside the limited cgroups are ignored, because some caches, such as that of ZFS, appear as used
-    /// but shrink on demand.
+    /// Memory usage outside the limited cgroups is ignored, because some caches, such as that of ZFS, appear as used but shrink
+    /// on demand.
     pub fn available_bytes(&self) -> u64 {
         let process_bytes = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
         self.limited
@@ -212,10 +213,11 @@ mod tests {
     }
 
     #[test]
-    fn the_tightest_level_counts_without_its_page_cache() {
+    fn the_lowest_memory_limit_applies_and_the_page_cache_counts_as_available() {
         let root = machine();
-        let of_v2 = "anon_thp 9\nanon 3000\nfile 3900\nfile_mapped 2000\nshmem 100\nsock 10\n";
-        let of_v1 = "rss 1\nhierarchical_memory_limit 4000\ntotal_cache 2000\ntotal_rss 1500\n";
+        let stat_v2 = "anon_thp 9\nanon 3000\nfile 3900\nfile_mapped 2000\nshmem 100\nsock 10\n";
+        let stat_v1 = "rss 1\nhierarchical_memory_limit 4000\ntotal_cache 2000\ntotal_rss 1500\n";
+        // Each row adds one file to those of the earlier rows.
         for (file, text, limit, available) in [
             ("slice/unit/memory.max", "max\n", 8192, 7168),
             (
@@ -226,9 +228,9 @@ mod tests {
             ),
             ("slice/memory.max", "7000\n", 7000, 5976),
             ("memory.max", "6000\n", 6000, 4976),
-            ("slice/memory.stat", of_v2, 6000, 3890),
+            ("slice/memory.stat", stat_v2, 6000, 3890),
             ("memory/old/memory.limit_in_bytes", "5000\n", 5000, 3890),
-            ("memory/old/memory.stat", of_v1, 4000, 2500),
+            ("memory/old/memory.stat", stat_v1, 4000, 2500),
         ] {
             write(&root.path().join("sys/fs/cgroup"), file, text);
             let found = MemoryLimit::read_under(root.path());
@@ -241,8 +243,9 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_quota_counts_also_below_one_core() {
+    fn the_lowest_cpu_quota_applies_even_below_one_core() {
         let root = machine();
+        // Each row adds or overwrites one file, and keeps those of the earlier rows.
         for (file, text, cores) in [
             ("slice/unit/cpu.max", "max 100000\n", "inf"),
             ("cpu/old/cpu.cfs_period_us", "100000\n", "inf"),

@@ -44,6 +44,7 @@ impl BucketArgs {
         Ok(Location {
             access,
             directory: self.directory,
+            // The command fails if the backup of the cluster's metadata records is unreadable.
             needs_records: true,
             note: print_note,
         })
@@ -69,7 +70,7 @@ pub(super) struct PointArgs {
 }
 
 impl PointArgs {
-    /// Returns the selected point, and its timeline if one is given. A timeline is a group's history between two recoveries.
+    /// Returns the selected point, and the timeline (the branch of the group's history) if one is given.
     pub fn point(self) -> (Point, Option<u64>) {
         let point = (self.at.map(Point::At)).or(self.revision.map(Point::Revision));
         (point.unwrap_or(Point::Newest), self.timeline)

@@ -1,6 +1,7 @@
 //! Runs `backup list`, which shows the ranges of revisions that can be restored, and the gaps between them.
 //!
-//! The output has one entry for each timeline, which is a group's history between two quorum recoveries or rollbacks.
+//! The output has one entry for each timeline of each group. A timeline is a branch of the group's history. A quorum recovery or a
+//! rollback starts a new one.
 
 use std::io::{IsTerminal, stdout};
 
@@ -34,20 +35,22 @@ pub(crate) struct ListArgs {
 }
 
 pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
-    // Without `--directory`, the bucket must hold the backups of only one cluster.
+    // `--directory` selects a cluster by the id of its directory (its metadata group). Without the flag, the bucket must hold the
+    // backups of only one cluster.
     let source =
         &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
-    // A tenant is the user of a group. Its lineage is all groups that it has had, since each restore gives it a new one.
+    // A restore replaces a group with a new one for the same owner (tenant). The lineage is the sequence of those groups.
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
     };
+    // A group that no longer serves clients is listed only if the bucket still has its folder.
     let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
     groups.retain(|group| is_live(group) || ids_in_bucket.binary_search(&group.group_id).is_ok());
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;
     }
-    // `pieces` lists a group's objects in the bucket. `MAX_CONCURRENT_GROUPS` is the number of groups that are listed concurrently.
+    // `pieces` lists a group's objects in the bucket.
     let listings = stream::iter(groups).map(|group| async move {
         let id = group.group_id;
         (

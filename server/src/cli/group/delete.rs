@@ -1,6 +1,8 @@
 //! Runs `group delete` and `group undelete`.
 //!
-//! The directory is the cluster's metadata group. It keeps a deleted group's data for a day, and then purges (erases) it.
+//! A cluster may have a directory, which is a Raft group that stores its metadata. Such a cluster keeps a deleted group's data for
+//! a day, during which `undelete` can bring the group back, and then erases ("purges") it. Without a directory, this command
+//! removes the group from each of its nodes at once.
 
 use clap::Args;
 use multiraft_proto::cluster::group_record::State;
@@ -68,6 +70,7 @@ pub(super) async fn delete(args: DeleteArgs, flags: DeleteFlags) -> Result<(), F
             is_forced: flags.force_flag.force,
         };
         let changed = directory.delete_group(request).await?;
+        // A record in the state `Deleted` still has its data.
         let retained = changed
             .groups
             .iter()

@@ -28,7 +28,7 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
 ///
 /// If `--node` is absent and the endpoint has no replica, the directory (the cluster's metadata group) is asked for a node that has
 /// one.
-async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
+async fn connect_to_replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
     let client = args.node.connect(what).await?;
     if args.node.id.is_none()
         && let Ok((replica, group_id)) = client.find_replica(&args.group).await
@@ -46,7 +46,7 @@ async fn replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32)
 }
 
 pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
-    let (client, group_id) = replica("snapshot", &args).await?;
+    let (client, group_id) = connect_to_replica("snapshot", &args).await?;
     let request = client.request(MakeSnapshotRequest { group_id });
     let response = client
         .answer("snapshot", client.admin().make_snapshot(request))
@@ -59,7 +59,7 @@ pub(in crate::cli) async fn snapshot(args: ReplicaArgs) -> Result<(), Failure> {
 }
 
 pub(in crate::cli) async fn compact_log(args: ReplicaArgs) -> Result<(), Failure> {
-    let (client, group_id) = replica("compact-log", &args).await?;
+    let (client, group_id) = connect_to_replica("compact-log", &args).await?;
     let request = client.request(CompactLogRequest { group_id });
     let response = client
         .answer("compact-log", client.admin().compact_log(request))

@@ -115,6 +115,7 @@ pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
 /// Prints events until the node ends the stream. The timeout applies only to opening the stream.
 pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
     let options = args.connection.options();
+    // The node is given either as a positional argument or with `--node`.
     let client = match args.argument.or(args.id) {
         None => Client::connect_any(&options).await?,
         node => Client::connect_to("watch", node, &options).await?,
@@ -123,6 +124,7 @@ pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
     for group in &mut args.groups {
         *group = client.group_id(group).await?.into();
     }
+    // `Client::answer` waits for the response, at most until the timeout.
     let mut events = client
         .answer("watch", client.node().watch(Request::new(WatchRequest {})))
         .await?;
@@ -149,14 +151,14 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         watch: Watch,
     }
 
     fn watch(line: &str) -> Result<Watch, clap::Error> {
         let words = std::iter::once("watch").chain(line.split_whitespace());
-        Line::try_parse_from(words).map(|line| line.watch)
+        CommandLine::try_parse_from(words).map(|line| line.watch)
     }
 
     fn event(seconds: i64, kind: Kind) -> Event {
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_asked_for_is_wanted() {
+    fn events_are_filtered_by_group_kind_and_time() {
         let leader = |group_id| {
             Kind::LeaderUpdated(LeaderUpdatedEvent {
                 group_id,
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_for_is_named() {
+    fn an_invalid_filter_is_rejected_with_a_hint_at_valid_values() {
         for (line, needle) in [
             ("--kind Leader", "LogDBCompacted"),
             ("--group 0", "ids go from 1"),

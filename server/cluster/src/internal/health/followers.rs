@@ -1,8 +1,10 @@
-//! Detects local followers that have fallen behind. A follower whose calls keep failing tests itself with a read index, and
-//! forwards its calls to other members while that test fails.
+//! Detects local followers that have fallen behind their leaders.
 //!
-//! Otherwise: 1. a follower needs a snapshot, which waits for disk space or for a slow link; 2. it hears its leader, and counts
-//! as healthy; 3. each call at its node times out, although the other members could serve it.
+//! A follower whose client calls keep failing is tested: it requests a read index, and must apply the log up to that index. While
+//! the test fails, the node forwards the group's calls to other members. Without the test:
+//! 1. a follower needs a snapshot, which is delayed by a full disk or a slow link;
+//! 2. the follower still receives heartbeats, so it counts as healthy;
+//! 3. each call at its node times out, although the other members could serve it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,7 +46,7 @@ impl Followers {
 
     /// Starts the tests that are due, and returns the replicas that are behind.
     pub fn step(&mut self, context: StepContext, actions: &mut Vec<Action>) -> BTreeSet<GroupId> {
-        // `Standing::Current` means that the replica has caught up once since it started.
+        // `Standing::Current` means that the replica has caught up at least once since it started.
         let is_serving_follower = |group: &GroupId| {
             let replica = context.observed.lookups.replica(*group);
             replica.standing == Standing::Current

@@ -1,9 +1,11 @@
 //! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
 //!
-//! A transfer has not helped if the node soon needs another one. Each such repetition doubles a delay, which applies both to
-//! asking for leaderships again and to the next transfer from a full disk. Otherwise: 1. a leader's work fills its disk; 2. it
-//! transfers its leadership, drops that work, and has free space again; 3. the new leader's disk fills, and it transfers the
-//! leadership back; 4. the work never ends.
+//! A period with such a disk is an *outage*. Repeated outages show that transfers do not help, so each one doubles a delay. The
+//! delay postpones both the request to lead again and the next transfer from a full disk. Without the delay:
+//! 1. a leader's work fills its disk;
+//! 2. the node transfers its leadership, drops that work, and has free space again;
+//! 3. the new leader's disk fills, and it transfers the leadership back;
+//! 4. the cycle repeats, and the work never ends.
 //!
 //! A leader with a stuck disk serves nothing, so its first transfer is never delayed.
 
@@ -21,18 +23,18 @@ pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
 /// The number of consecutive outages that cause no delay, because they may be unrelated.
 const UNDELAYED_OUTAGES: u32 = 2;
-/// The maximum number of times that the delay doubles. It is limited because a full leader refuses puts meanwhile, and the next
-/// outage may have another cause.
+/// The maximum number of times that the delay doubles. The delay is capped because a leader with a full disk rejects puts while it
+/// waits, and because the next outage may have another cause.
 const MAX_DOUBLINGS: u32 = 4;
 /// The count of outages is reset after the node has been healthy for this time, plus four times its delay.
 const RESET_TIME: Duration = Duration::from_secs(60);
 
-/// A change in whether the node leads groups.
+/// An instruction to the node to stop or to resume leading groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shift {
     /// The node stops asking for the leadership of any group.
     GiveWay,
-    /// The node transfers its leaderships to these peers, for up to [`TRANSFER_TIMEOUT`]. Any later shift cancels the transfers.
+    /// The node transfers its leaderships to these peers, for up to [`TRANSFER_TIMEOUT`]. Any later `Shift` cancels the transfers.
     TransferLeadership(BTreeSet<NodeId>),
     /// The node asks again for the leadership of the groups whose preferred leader it is.
     LeadAgain,
@@ -55,7 +57,8 @@ pub struct Leadership {
 #[derive(Debug, Default)]
 struct Outage {
     since: Duration,
-    /// The transfer targets of all searches so far. A peer whose health flaps thus triggers an early search only once.
+    /// The peers that all earlier searches have considered. Only a new peer triggers a search before `next_search`, so a peer whose
+    /// health flaps does so only once.
     known_targets: BTreeSet<NodeId>,
     next_search: Duration,
     attempts: Backoff,
@@ -63,7 +66,8 @@ struct Outage {
 }
 
 impl Leadership {
-    /// Returns the shifts that are due. `can_move` says whether one of the `targets` may lead a group that this node leads.
+    /// Returns the instructions that are due. `targets` are the healthy peers. `can_move` says whether one of them may lead a group
+    /// that this node leads.
     pub fn step(
         &mut self,
         now: Duration,
@@ -103,7 +107,7 @@ impl Leadership {
         shifts
     }
 
-    /// Records that the node accepts the entries of all groups again, so it may lead them too.
+    /// Records that the node has stopped rejecting some groups' entries to save disk space. It may then lead those groups again.
     pub(super) fn on_declining_ended(&mut self, now: Duration) {
         self.leads_again_at.get_or_insert(now);
     }

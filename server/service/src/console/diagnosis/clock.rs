@@ -6,8 +6,8 @@ use multiraft_proto::console::{Health, Node, Problem};
 
 use super::{about, problem, remedy};
 
-/// Returns a problem if the node's clock is off by a second or more, after rounding. The offset is shown in the largest unit of
-/// which it has at least two.
+/// Returns a problem if the node's clock is off by a second or more, after rounding. The offset is shown in seconds below two
+/// minutes, in minutes below two hours, and otherwise in hours.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let (id, offset) = (node.node_id, node.clock_offset_seconds);
     let amount = match Duration::try_from_secs_f64(offset.abs().round())

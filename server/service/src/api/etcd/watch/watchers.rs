@@ -1,8 +1,10 @@
-//! The watchers of one stream, and their positions in the history.
+//! The watchers of one watch stream, and their positions in the group's history.
 //!
-//! A watcher is either active, which means that its session reads the history for it, or it waits at the group's dispatcher. The
-//! dispatcher matches changed keys, and its position is the last revision that it has matched. An operation on one watcher never
-//! visits the others.
+//! A watcher with events to catch up on is *active*: the stream's task (its session) reads the history for it. Any other watcher
+//! *waits* at the group's dispatcher, which compares changed keys with the watched ranges and wakes the matching watchers. The
+//! dispatcher's *position* is the last revision that it has processed.
+//!
+//! An operation on one watcher never iterates over the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,9 +23,9 @@ use crate::admission::budget::Reservation;
 enum State {
     /// The session reads the history for the watcher.
     Active,
-    /// The watcher has received all events up to the dispatcher's position. Holds the serial number of its wait.
+    /// The watcher has received all events up to the dispatcher's position. The number identifies its wait at the dispatcher.
     Waiting(u64),
-    /// The dispatcher scans the history for the watcher's first event. Holds the serial number of its wait.
+    /// The dispatcher scans the history for the watcher's first event. The number identifies its wait at the dispatcher.
     Searching(u64),
     /// The node has cancelled the watcher. Its id stays in use until the client cancels it too, as in etcd.
     Ended,
@@ -41,7 +43,7 @@ pub(super) struct Watcher {
     /// Whether the watcher is still at the past revision that its client requested. It is cancelled if that
     /// revision is compacted.
     pub needs_compaction_check: bool,
-    /// The watcher's event counter and memory reservation, once it is created.
+    /// The watcher's event counter and memory reservation. The field is `None` until the session has created the watch.
     pub accounting: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
 }
 
@@ -62,9 +64,10 @@ impl Watcher {
         }
     }
 
-    /// Returns whether the watcher has received all events up to `position`, and waits for the next revision.
+    /// Returns whether the watcher has received all events up to `position`, and expects the revision that follows it.
     ///
-    /// Only such a watcher may get a progress notification. A client that watches from a later revision would resume too early.
+    /// Only such a watcher may get a progress notification. A client that watches from a future revision would otherwise resume
+    /// from the notification's revision, which is too early.
     pub fn is_at(&self, position: i64) -> bool {
         match self.state {
             State::Active => self.next - 1 == position,
@@ -84,7 +87,7 @@ pub(super) struct Watchers {
     /// Receives the waits that the dispatcher has ended.
     inbox: Arc<Inbox>,
     all: BTreeMap<i64, Watcher>,
-    /// The revision and the id of each active watcher.
+    /// The `next` revision and the id of each active watcher.
     active: BTreeSet<(i64, i64)>,
 }
 
@@ -132,6 +135,7 @@ impl Watchers {
         !self.active.is_empty()
     }
 
+    /// Adds a watcher. If it starts at a past revision, the dispatcher first searches the history for its first event.
     pub fn insert(&mut self, id: i64, mut watcher: Watcher) {
         if watcher.needs_compaction_check {
             let serial =
@@ -187,6 +191,7 @@ impl Watchers {
         let ended = std::mem::take(&mut *self.inbox.ended.lock());
         for wait in &ended {
             if let Some(watcher) = self.all.get_mut(&wait.watch_id)
+                // The serial number filters out the result of an earlier wait with the same watch id.
                 && matches!(watcher.state, State::Waiting(serial) | State::Searching(serial) if serial == wait.serial)
             {
                 watcher.needs_compaction_check = wait.needs_compaction_check;
@@ -197,7 +202,7 @@ impl Watchers {
         ended.len()
     }
 
-    /// Starts a wait at the dispatcher for each active watcher whose revision the dispatcher has not passed.
+    /// Hands each active watcher that has caught up with the dispatcher over to it. The other watchers stay active.
     pub fn wait_at_dispatcher(&mut self) {
         while let Some(&(next, id)) = self.active.last()
             && let Some(watcher) = self.all.get_mut(&id)
