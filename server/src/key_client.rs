@@ -1,9 +1,12 @@
 //! The connection of a `kv` command: group selection, authentication and failover.
 //!
+//! A node can select the group from the host name that the client has dialled: `orders.localhost` selects the group `orders`. A
+//! failover to another endpoint must therefore not send a write to a different group.
+//!
 //! Invariants:
-//! - Without `--group`, no group metadata is sent. The node then selects the group by certificate, host name or its default.
+//! - Without `--group`, the request names no group. The node then selects it by certificate, by host name or by its default.
 //! - A write goes to a second endpoint only if the first one has stated that it did not accept the write.
-//! - Without `--group`, a write does not fail over between a dotted host name, which may select a group, and any other host.
+//! - Without `--group`, a write does not fail over between a host name that may select a group and a host that cannot.
 
 use std::net::IpAddr;
 
@@ -60,7 +63,7 @@ impl<'a> KeyClient<'a> {
         self.client.group_request(&self.group, message)
     }
 
-    /// Reads a range from the first endpoint that serves it.
+    /// Reads a range from the first endpoint that serves it. `what` names the operation in error messages.
     pub async fn read(
         &mut self,
         what: &'static str,
@@ -94,7 +97,7 @@ impl<'a> KeyClient<'a> {
 
     /// Fails if the current endpoint may select another group than the first endpoint.
     ///
-    /// The client cannot be sure, because only the nodes know the domains below which a host name selects a group.
+    /// The client cannot be sure, because only the nodes know their `--group-domain`.
     fn check_same_group(&self) -> Result<(), Error> {
         match self.failover.tried() {
             [first, .., current]
@@ -147,8 +150,8 @@ impl<'a> KeyClient<'a> {
     /// Connects and logs in to the next endpoint after `failure`. Fails if the error rules out a retry, or no endpoint remains.
     async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
         loop {
-            // The group from the host name is made explicit. The next endpoint may be an IP address, which selects the default
-            // group.
+            // If the host name has selected a group, later requests name that group explicitly. The next endpoint may be an IP
+            // address, which would select the default group.
             if self.group.is_unspecified()
                 && let Some(group) = missing_group_of_host(&failure)
             {
@@ -188,6 +191,7 @@ fn was_not_accepted(failure: &Error) -> bool {
 
 /// Fails if the endpoints are known to select different groups.
 fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
+    // Each item is an endpoint and its group, or `None` for the default group. Host names in other domains are skipped.
     let mut endpoint_groups = endpoints.iter().filter_map(|endpoint| {
         if !may_name_group(endpoint) {
             return Some((endpoint, None));

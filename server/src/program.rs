@@ -24,6 +24,7 @@ const IDLE_THREAD_KEEP_ALIVE: Duration = Duration::from_millis(100);
 /// Runs the program with the process's arguments, and returns its exit code.
 pub fn run() -> ExitCode {
     abort_on_panic();
+    // If the program was invoked as `etcd`, this turns the arguments into those of `multiraft etcd`.
     let arguments = drop_in::with_subcommand(std::env::args_os());
     let matches = tree::with_aliases().get_matches_from(arguments);
     let code = execute(&matches).map_or_else(report, |()| ExitCode::SUCCESS);
@@ -82,8 +83,10 @@ pub(crate) fn flush_log() {
 }
 
 fn execute(matches: &ArgMatches) -> Result<(), Failure> {
+    // An idle worker yields the processor before it sleeps. Threads that wait for a processor can then hand it work without the
+    // cost of a wake-up.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .on_thread_park(std::thread::yield_now) // yields before sleeping, for the reason in the engine's `mailbox`
+        .on_thread_park(std::thread::yield_now)
         .thread_keep_alive(IDLE_THREAD_KEEP_ALIVE)
         .enable_all()
         .build();
@@ -101,10 +104,10 @@ mod tests {
 
     /// The panic ends the process, so this test runs again in a process of its own.
     #[test]
-    fn a_panic_appears_behind_the_waiting_lines() -> io::Result<()> {
-        const ALONE: &str = "PANIC_TEST_ALONE";
+    fn a_panic_is_printed_after_the_queued_log_lines() -> io::Result<()> {
+        const IS_CHILD_PROCESS: &str = "PANIC_TEST_ALONE";
         const LINES: usize = 1000;
-        if std::env::var_os(ALONE).is_some() {
+        if std::env::var_os(IS_CHILD_PROCESS).is_some() {
             abort_on_panic();
             let queue = LogQueue::start(io::stderr)?;
             for _ in 0..LINES {
@@ -115,7 +118,7 @@ mod tests {
         let dir = tempfile::tempdir()?; // for a core file
         let output = Command::new(std::env::current_exe()?)
             .arg("program::tests::a_panic")
-            .env(ALONE, "1")
+            .env(IS_CHILD_PROCESS, "1")
             .current_dir(&dir)
             .output()?;
         let log = String::from_utf8_lossy(&output.stderr);

@@ -56,7 +56,7 @@ impl LogStore {
         })
     }
 
-    /// Whether the segments in use exceed the log's bound on space amplification for its current live bytes.
+    /// Whether the log's files are larger than the log promises: a multiple of its live bytes, plus a few segments.
     pub(super) fn is_too_large(&self) -> bool {
         let space = self.log.space();
         let allowance = multiraft_logdb::SPACE_SEGMENTS * self.options.segment_bytes;
@@ -67,6 +67,7 @@ impl LogStore {
     pub(super) fn stored_bounds(&self) -> BTreeMap<u32, (u64, u64)> {
         let groups = self.log.take_stored_groups();
         let bounds = groups.iter().filter_map(|group| {
+            // `terms` has the first and last index of each term's entries.
             let (first, last) = (group.terms.first()?.0, group.terms.last()?.1);
             Some((group.group.0, (first.0, last.0)))
         });
@@ -106,7 +107,9 @@ impl LogStore {
         Ok(wrong)
     }
 
-    /// Appends all rounds without waiting for each one. All of them are durable when the call returns.
+    /// Fills the log with rounds of appends, without waiting for each one. All of them are durable when the call returns.
+    ///
+    /// `on_entries` receives the number of entries in each round.
     pub(super) fn load(
         &self,
         rounds: impl Iterator<Item = Vec<Append>>,

@@ -1,7 +1,6 @@
-//! Checks whether the directory can adopt running nodes, which means enrolling them together with their existing groups.
+//! Checks whether running nodes can be *adopted*: registered in the cluster's directory together with their existing groups.
 //!
-//! The directory is the Raft group that stores a record for each node and group, and the catalog is a copy of those records. A
-//! `Sighting` is one replica's description of its group. An incarnation is the random id of a node's data directory.
+//! The directory is the Raft group that stores a record of each node and each group. The [`Catalog`] is a copy of those records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,16 +10,23 @@ use crate::Catalog;
 use crate::catalog::conflict_message;
 use crate::record::{FIRST_GROUP_ID, list, members};
 
-/// Checks the nodes against each other and against the catalog, and returns the obstacles and conflicts.
+/// Checks the nodes against each other and against the catalog.
+///
+/// An *obstacle* in the response prevents the adoption. A *conflict* does not: it is a name or port that several of the adopted
+/// groups share.
 ///
 /// The groups of nodes that this directory has already enrolled are skipped.
 pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse {
+    // A directory id of 0 stands for no directory.
     let directory_id = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
     let mut report = AdoptResponse::default();
+    // The replicas' descriptions (`Sighting`s), by group id and then by node id.
     let mut replicas = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
+    // A node's incarnation is the random id of its data directory. It tells apart two nodes that use the same node id.
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
         .collect();
+    // `was_done` reports that all nodes were enrolled already.
     report.was_done = directory_id != 0;
     for description in descriptions {
         let node = description.node.clone().unwrap_or_default();

@@ -1,6 +1,6 @@
 //! One change of a key: a put or a deletion. The store keeps changes, watchers receive them, and reads return them.
 //!
-//! Each change is allocated once. The index, the next checkpoint, watchers and responses all refer to that allocation.
+//! Each change is allocated once. The key index, the next write to the store, watchers and responses all share that allocation.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -20,7 +20,7 @@ pub struct Change {
     pub previous: Revision,
     /// The key after the change. A deletion has only `key` and `mod_revision`, as in etcd's events.
     pub kv: KeyValue,
-    /// The encoded row. The key and value in `kv` are slices of it, not copies.
+    /// The change as the store encodes it. The key and value in `kv` are slices of it, not copies.
     row: Bytes,
 }
 

@@ -1,7 +1,7 @@
 //! Panic isolation: a panic while one group's entry is applied halts that replica, and not the process.
 //!
 //! A half-applied entry has changed only the group's memory, which is discarded before any reader sees it. No partial change
-//! reaches the store. Any other panic ends the process through the hook in `main.rs`, which calls [`is_contained`] to tell the
+//! reaches the store. Any other panic ends the process through the program's panic hook, which calls [`is_contained`] to tell the
 //! two cases apart.
 
 use std::any::Any;

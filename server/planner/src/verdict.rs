@@ -1,16 +1,18 @@
-//! Decides whether a group's needed move can start now, and whether a move in progress must be undone.
+//! Decides whether a replica move that a group needs can start now, and whether a move in progress must be undone.
 //!
-//! A move starts only while a majority of the group's voters is live. A move other than healing (replacing a dead voter) also
-//! waits until all remaining voters are up.
+//! The rules are:
+//! - A move starts only while a majority of the group's voters is live.
+//! - A move other than *healing* (replacing a dead voter) also waits until all remaining voters are up.
+//! - No move starts while many nodes fail at once. A `Guard` detects that for each set of nodes that share groups.
 //!
-//! A cell is a set of nodes that share groups. Its `Guard` stops moves while many of its nodes fail at once.
+//! A node's `Health` worsens with the time since its last report: up, late, silent, absent, dead.
 
 use crate::cell::Guard;
 use crate::choice::Choice;
 use crate::needs::{GroupCheck, Need};
 use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish};
 
-/// A round's decision for one group.
+/// The planner's decision for one group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Verdict {
     /// The group needs no move, or cannot be judged yet.
@@ -18,9 +20,9 @@ pub(crate) enum Verdict {
     /// The move in progress must be undone.
     Undo,
     Start(Move),
-    /// The move waits for a free slot at this target node, or at the group's leader if `None`.
+    /// The move waits because too many moves are running at this target node, or at the group's leader if `None`.
     Wait(Reason, Option<u32>),
-    /// The move is blocked until the group, a node or the pause changes.
+    /// The move is blocked until the group or a node changes, or the planner is resumed after a pause.
     Blocked(Blocked),
     /// Like `Blocked`, but a change of disk use may also end the obstacle.
     BlockedBySpace(Blocked),
@@ -29,6 +31,7 @@ pub(crate) enum Verdict {
 impl Planner {
     /// Decides what to do with a group. `reserved` has the target nodes that more urgent moves are waiting for.
     pub(crate) fn verdict(&self, id: u32, reserved: &[u32]) -> Verdict {
+        // A group's `hold` is a reason not to move it. A group that is still being created is not judged at all.
         let Some(entry) = self
             .groups
             .get(&id)
@@ -36,7 +39,7 @@ impl Planner {
         else {
             return Verdict::Idle;
         };
-        let case = GroupCheck {
+        let check = GroupCheck {
             planner: self,
             id,
             group: &entry.group,
@@ -50,7 +53,7 @@ impl Planner {
         {
             return Verdict::Undo;
         }
-        case.verdict()
+        check.verdict()
     }
 
     /// Returns the `NoQuorum` obstacle if at least half of the group's voters are silent, dead or retired.
@@ -62,6 +65,7 @@ impl Planner {
             .group;
         let mut failed = group.voters.iter().copied().filter(|voter| {
             let node = &self.hosts[voter].node;
+            // A node's `wish` is the state that the operator has requested for it.
             node.health >= Health::Silent || node.wish == Wish::Retired
         });
         (failed.clone().count() * 2 >= group.voters.len()).then(|| Blocked {
@@ -80,14 +84,16 @@ impl Planner {
             .count()
     }
 
-    /// Whether a move should be undone, because its target has failed or the voter that it heals has returned.
+    /// Whether a move should be undone, because its target has failed or the dead voter that it replaces has returned.
     fn should_undo(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
+        // A move that a restore is waiting for gives up on its target sooner.
         let undo_threshold = if self.needed_by_restore.contains(&id) {
             Health::Late
         } else {
             Health::Absent
         };
+        // A node is *wanted* unless the operator is removing it from the cluster.
         let target_has_failed =
             host(moving.to).is_some_and(|to| to.node.health >= undo_threshold || !to.is_wanted());
         let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
@@ -105,6 +111,7 @@ impl GroupCheck<'_> {
         if self.group.moving.is_some() {
             return Verdict::Idle;
         }
+        // The operator chooses the members of a pinned group, so a needed move is only reported.
         if self.group.hold == Some(Hold::Pinned) {
             let voters_to_replace = self.voters_to_replace().map(|voter| (Reason::Heal, voter));
             let leaving = self
@@ -123,6 +130,7 @@ impl GroupCheck<'_> {
                     return verdict;
                 }
                 (verdict, Verdict::Idle) => first = verdict,
+                // The first obstacle stays, but a change of disk use must now trigger another check.
                 (Verdict::BlockedBySpace(_), Verdict::Blocked(blocked)) => {
                     first = Verdict::BlockedBySpace(blocked);
                 }
@@ -139,6 +147,7 @@ impl GroupCheck<'_> {
         let (planner, group) = (self.planner, self.group);
         let blocked = |obstacle| self.blocked(reason, from, obstacle);
         let is_needed_by_restore = planner.needed_by_restore.contains(&self.id);
+        // The mass failure guard does not apply to the cluster's metadata group, or to a group that a restore is waiting for.
         let guard = if group.is_essential || is_needed_by_restore {
             Guard::Clear
         } else {
@@ -151,13 +160,15 @@ impl GroupCheck<'_> {
         } else {
             Obstacle::NoNode
         };
-        // A move for a better zone spread also waits for the voter that it removes, so that a brief outage causes no such move.
+        // The voter that a move removes may be down. A move that only spreads the voters over zones is the exception, so that a
+        // brief outage of a zone causes no such move.
         let may_be_down = from.filter(|_| reason != Reason::Zones);
         let is_voter_down = self
             .voters(|host| !host.is_live())
             .any(|voter| Some(voter) != may_be_down);
         let live = planner.live_voters(group);
-        // A failed voter may still vote, so its removal can cost the quorum.
+        // A voter whose replica has failed may still vote while its node is live. Removing it without a successor can cost the
+        // quorum.
         let costs_vote = to.is_none() && from.is_some_and(|it| planner.hosts[&it].is_live());
         match to {
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {

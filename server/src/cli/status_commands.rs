@@ -23,7 +23,8 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
     show_each(&args.connection, ids, fetch_status, node_table).await
 }
 
-/// Shows all replicas that the directory (the cluster's metadata group) can locate, or else the replicas on the endpoints.
+/// Shows the groups' replicas on all nodes that the cluster's metadata group (the `Directory`) lists. If there is no such group, or
+/// it gives no result, shows only the replicas on the endpoints.
 pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
     if let Some(directory) = Directory::if_any("status", &args.connection.options()).await
         && let Ok(statuses) = directory.statuses(&args.groups).await

@@ -37,7 +37,7 @@ pub(super) struct InitialCluster {
     /// The value of `--initial-cluster-token`, from which the cluster id is derived.
     token: Vec<u8>,
     /// Whether `--initial-cluster-state` is `existing`, so that this member joins a running cluster.
-    exists: bool,
+    joins_existing: bool,
     /// The error in `--initial-cluster`, if any. It is reported only at the first start, because later starts ignore the flag.
     pub flag_error: Option<String>,
 }
@@ -46,13 +46,15 @@ pub(super) struct InitialCluster {
 #[derive(Debug)]
 pub(super) struct StartPlan {
     pub identity: Identity,
-    /// How the member gets its group: by bootstrapping a new one (`Entry::Found`), joining, importing or restoring.
+    /// How the member gets its group: by bootstrapping (`Entry::Found`, from "to found"), joining, importing or restoring.
     pub entry: Entry,
 }
 
 impl InitialCluster {
+    /// Parses the flags of the member `name`, which listens for peers on `listeners`.
     pub(super) fn of(flags: &Flags, name: &str, listeners: &[Url]) -> Result<Self, String> {
         let mut advertised = Url::all_of(flags, "initial-advertise-peer-urls")?;
+        // Port 0 asks for any free port, so no peer could dial such a URL.
         advertised.retain(|url| url.port != 0);
         let (mut urls_by_name, mut flag_error) = match named_members(flags) {
             Ok(urls_by_name) => (urls_by_name, None),
@@ -63,17 +65,18 @@ impl InitialCluster {
                 "couldn't find local name {name:?} in the initial cluster configuration: check --name and --initial-cluster"
             ));
         }
-        let candidates = [
+        // This member's URLs come from the first usable source.
+        let url_sources = [
             urls_by_name.remove(name).unwrap_or_default(),
             advertised.clone(),
             listeners.to_vec(),
         ];
         let is_usable = |urls: &Vec<Url>| !urls.is_empty() && urls.iter().all(|url| url.port != 0);
-        let own = candidates
+        let own = url_sources
             .into_iter()
             .find(is_usable)
             .unwrap_or_else(|| vec![Url::local(PEER_PORT)]);
-        let exists = flags.read("initial-cluster-state", |state| match state {
+        let joins_existing = flags.read("initial-cluster-state", |state| match state {
             "new" => Ok(false),
             "existing" => Ok(true),
             _ => Err("write new or existing"),
@@ -86,7 +89,7 @@ impl InitialCluster {
                 .text("initial-cluster-token")
                 .unwrap_or("etcd-cluster")
                 .into(),
-            exists: exists.unwrap_or(false),
+            joins_existing: joins_existing.unwrap_or(false),
             flag_error,
         };
         cluster.set_members(own, urls_by_name.into_values().collect());
@@ -108,7 +111,7 @@ impl InitialCluster {
         self.members.sort();
     }
 
-    /// Returns the peer URL that this member announces to its peers.
+    /// Returns the peer URL that this member announces: its first own URL, unless the advertised URLs no longer include that one.
     pub(super) fn announced(&self) -> &Url {
         let updated_url = self
             .advertised
@@ -117,7 +120,7 @@ impl InitialCluster {
         updated_url.unwrap_or(&self.own[0])
     }
 
-    /// Returns the alternative addresses of each member.
+    /// Returns all peer addresses of each member. The Raft membership has only the first one.
     pub(super) fn aliases(&self) -> Vec<Vec<PeerAddress>> {
         self.members
             .iter()
@@ -193,21 +196,23 @@ pub(super) async fn start_plan(
     setup: &Setup,
     stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
+    // `setup.directory` is the data directory, into which a snapshot may have been restored.
     if let Some(restored) = or_directory_failure(setup, setup.directory.restored())? {
-        if restored.members.is_some() || !setup.cluster.exists || setup.forces_new_cluster {
+        if restored.members.is_some() || !setup.cluster.joins_existing || setup.forces_new_cluster {
             return restore_plan(setup, restored, stored_cluster_id).await;
         }
-        or_directory_failure(setup, setup.directory.move_restored_files())?; // a joining member gets the cluster's data
+        // A member that joins gets its data from the cluster, so the restored files are only moved aside.
+        or_directory_failure(setup, setup.directory.move_restored_files())?;
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
-    if setup.import.is_some() && (cluster.exists || cluster.members.len() > 1) {
+    if setup.import.is_some() && (cluster.joins_existing || cluster.members.len() > 1) {
         return Err(refused(
 "--import begins a new cluster of one member: give --initial-cluster this member alone, then add the others with \
             `etcdctl member add`".to_owned(),
         ));
     }
-    if cluster.exists {
+    if cluster.joins_existing {
         return join_plan(setup, JOIN_TIMEOUT).await;
     }
     let (identity, members) =
@@ -258,9 +263,10 @@ async fn restore_plan(
     })
 }
 
-/// Returns this member's identity and the membership of a new cluster. Fails if a peer shows that the cluster already runs, and
-/// that this member cannot start as an initial member. A membership records an incarnation (the id of a data directory) for each
-/// member that has ever started.
+/// Returns this member's identity and the membership of a new cluster.
+///
+/// Fails if a peer's membership shows that this member has run before, or must join instead. A member has run before if the
+/// membership has an *incarnation* for it, which is the random id of its data directory.
 async fn initial_identity_and_members(
     setup: &Setup,
     cluster: &InitialCluster,
@@ -299,6 +305,7 @@ async fn initial_identity_and_members(
                 }
                 tracing::warn!(peer = %url, "the peer is of another cluster: its --initial-cluster or --initial-cluster-token differs");
             }
+            // The peer is in this cluster, but this member has run before or was removed.
             Ok((_, members))
                 if members.incarnations.contains_key(&node)
                     || !members.members.contains_key(&node) =>

@@ -8,6 +8,7 @@ const MIN_GAIN: f64 = 1.5;
 
 /// Returns the sentence. `rows` must be sorted by their number of groups.
 pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
+    // `batched` is the measurement with the shared log, and `unbatched` the one without it.
     let gain = |row: &Row| row.batched.appends_per_s.0 / row.unbatched.appends_per_s.0;
     let gains: Vec<_> = rows.iter().map(|row| (row.groups, gain(row))).collect();
     let sharing = match break_even(&gains) {
@@ -36,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sharing_pays_from_the_first_gain_that_lasts() {
+    fn break_even_is_the_smallest_group_count_from_which_all_counts_gain() {
         for (gains, expected) in [
             ([2.0, 2.0, 3.0, 9.0], Some(4)),
             ([1.0, 1.6, 1.2, 9.0], Some(64)),

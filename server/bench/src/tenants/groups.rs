@@ -19,7 +19,7 @@ const MAX_CONCURRENT_DELETIONS: usize = 32;
 
 /// Returns the ids of the tenants' groups, from `--first-group` on, after checking that each serves a read.
 ///
-/// Returns `None` if a group is missing and the flag was not given.
+/// Returns `None` if a group is missing and `--first-group` was not given.
 pub(super) async fn existing(
     args: &TenantsArgs,
     options: &Options,
@@ -44,8 +44,8 @@ pub(super) async fn existing(
     Ok(Some(groups.collect()))
 }
 
-/// Temporary groups. If the cluster has a directory (a metadata group), its planner places them. Otherwise they run on the
-/// endpoints.
+/// Temporary groups. A cluster with a metadata group (a `Directory`) chooses their nodes itself. In any other cluster, they run on
+/// the endpoints.
 pub(super) struct Scratch {
     /// The prefix of the groups' names. It is random, so that no other group is used or deleted.
     pub prefix: String,

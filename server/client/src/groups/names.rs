@@ -14,7 +14,7 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 /// that id again. The range avoids the small ids that people choose.
 const RANDOM_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
 
-/// Finds the group with this name on the `known` nodes or their peers. A name must lead to the same group on every node.
+/// Finds the group with this name on the `known` nodes or their peers. Callers use it to keep names unique across nodes.
 pub(super) async fn find_named(
     name: &str,
     known: &[&StatusResponse],
@@ -54,7 +54,7 @@ pub(super) async fn find_group(
             client.status(&[]).await
         };
         let response = response.await;
-        // The peer is up, but the client may not send its credentials there. The operator must add that endpoint.
+        // The peer is up, but this client refuses to send its credentials there. The operator must list the peer as an endpoint.
         if peer.connected && matches!(response, Err(Error::Refused { .. })) {
             return response.map(|_| None);
         }
@@ -123,6 +123,7 @@ pub async fn name_group(
 
 /// Gives a group a name that no other group has. Returns the group's id.
 pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Result<u32, Error> {
+    // A survey connects to all endpoints, and fetches the status of each.
     let Survey {
         clients, statuses, ..
     } = Survey::of(options).await?;

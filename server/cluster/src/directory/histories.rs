@@ -1,17 +1,19 @@
-//! Decides which side a group's record follows when a quorum recovery has split the group into two divergent histories.
+//! Decides which side the directory believes when a quorum recovery has split a group into two divergent histories.
 //!
-//! The members of the other side become outcasts, which export and delete their replicas. Each quorum recovery raises the group's
-//! epoch, which is derived from its term.
+//! The directory is the cluster's metadata group. It keeps a record of each group's members, and updates it from the reports
+//! (`Sighting`s) of the group's leader. Each quorum recovery raises the group's *epoch*, a number that is derived from its term.
+//! After a split, both sides may report. The members of the losing side become *outcasts*, which export and delete their replicas.
 //!
-//! A recovery on a recorded member wins, because the operator has asked for it. Any other history is a rival. The directory then
-//! challenges the recorded voters to commit a fence entry, which proves that they still have a quorum. If they succeed, the
-//! rival's members become outcasts. Without the challenge: 1. a node is cut off, and recovered by mistake; 2. the group replaces
-//! it, and runs for months; 3. the node returns with a higher epoch, and the others delete their replicas.
+//! The rules are:
+//! - A recovery on a member that the record lists wins, because the operator has asked for it.
+//! - Any other history is a *rival*. The directory then challenges the recorded voters to prove that they still have a quorum, by
+//!   committing one entry. If they do, the rival loses.
+//! - If they do not commit it within 30 s, a rival with a later history wins.
 //!
-//! A rival with a later history wins if the recorded voters do not commit that fence within 30 s.
-//!
-//! A fence is a log entry that normally makes a group refuse a former name. Here, only its commit matters. A `Sighting` is a
-//! group's state as its leader reports it.
+//! Without the challenge:
+//! 1. a node is cut off, and an operator recovers the group on it by mistake;
+//! 2. the real group replaces that node, and runs for months;
+//! 3. the node returns with a higher epoch, and the others delete their replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,10 +25,10 @@ use super::Directory;
 use crate::internal::recovery::{has_member, shows_unrecorded_recovery};
 use crate::{members, same_group};
 
-/// The time that the recorded voters have to commit the challenge's fence. After it, a rival with a later history wins.
+/// The time that the recorded voters have to commit the challenge's entry. After it, a rival with a later history wins.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The members of a group's divergent histories that its record does not list, and the time of their first report.
+/// The nodes that report another history of a group and are not in its record, and the time of their first report.
 #[derive(Debug)]
 pub(super) struct Rival {
     nodes: BTreeSet<u32>,
@@ -50,6 +52,7 @@ pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, riva
         .collect();
     if shows_unrecorded_recovery(group, sighting) {
         new_outcasts.extend(members(group));
+        // The recovery also cancels any move of a replica, and the group's initial members no longer need to bootstrap.
         (group.epoch, group.r#move, group.destination) = (sighting.epoch, None, Vec::new());
         group.founders.clear();
     }
@@ -67,10 +70,12 @@ impl Directory {
             .iter()
             .filter(|node| is_recorded_member(old, **node))
             .count();
+        // `now.led` is the directory leader's clock: the time for which it has been able to receive reports.
         let has_challenge_timed_out = self
             .rivals
             .get(&old.group_id)
             .is_some_and(|rival| rival.since + CHALLENGE_TIMEOUT <= self.now.led);
+        // `configuration` is the log index of a membership.
         let is_later = (sighting.epoch, sighting.configuration) >= (old.epoch, old.configuration);
         refers_to_record(old, sighting)
             && !old.outcasts.iter().any(|node| has_member(sighting, *node))
@@ -80,7 +85,10 @@ impl Directory {
                 || (is_later && (recorded_voters > 0 || sighting.epoch == 0 || has_challenge_timed_out)))
     }
 
-    /// Records the rival behind a report that is not credible. Returns the record with a new pending fence, if one is needed.
+    /// Notes the rival behind a report that is not credible. Returns the updated record if the challenge must be started.
+    ///
+    /// The challenge is a *fence* entry, which the record asks the group to commit. A fence normally makes a group refuse a former
+    /// name. Here, only its commit matters.
     pub(super) fn challenge(
         &mut self,
         old: &GroupRecord,
@@ -94,6 +102,7 @@ impl Directory {
         let nodes: BTreeSet<u32> = nodes
             .filter(|node| !is_recorded_member(old, *node) && !old.outcasts.contains(node))
             .collect();
+        // No challenge starts while any node runs a release that would halt at a fence entry.
         if nodes.is_empty()
             || !refers_to_record(old, sighting)
             || !self.catalog.nodes_on_older_release().is_empty()

@@ -1,7 +1,7 @@
 //! Writes a group's state as an etcd database.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
-//! rows for everything but keys: leases, users, roles, the name, alarms and options.
+//! The state has two tables. `revisions` has a row for each change of a key. `settings` has the rows for everything else: leases,
+//! users, roles, the name, alarms and options. The etcd database is a bbolt file, whose tables are called buckets.
 
 use std::io::{self, Write};
 
@@ -26,7 +26,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads the whole state to compute the file's length. That may take minutes, and fails early once `is_wanted` returns false.
+    /// Reads the whole state to compute the file's length, which may take minutes. Fails early once `is_wanted` returns false.
     pub(crate) fn new(view: GroupView, is_wanted: &dyn Fn() -> bool) -> io::Result<Self> {
         let layout = bolt::measure(&mut CancellableSink(is_wanted), |buckets| {
             fill(&view, buckets)
@@ -107,12 +107,15 @@ pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// Writes all changes. `etcdutl` takes the current revision from the last row. A revision that an import has raised ("bumped") has
-/// no change, so it gets an empty row, like the one that `etcdutl` writes itself.
+/// Writes all changes.
+///
+/// `etcdutl` takes the current revision from the last row. An import with `--bump-revision` raises the revision without a change.
+/// Such a revision gets an empty row, like the one that `etcdutl` writes itself.
 fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     let mut last = FIRST_REVISION;
     view.each_row(|key, row| {
         let revision = rows::revision_of(key).expect("it was looked at");
+        // `main` is the revision that clients see, and `sub` numbers the changes within it.
         last = revision.main;
         put_change(rows, revision, row)
     })?;

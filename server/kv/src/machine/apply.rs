@@ -1,12 +1,11 @@
 //! Applies committed entries to the groups' in-memory state.
 //!
-//! A *run* is a sequence of one group's entries that is applied under a single write lock.
+//! The entries are applied in *runs*. A run is a sequence of one group's entries that is applied under a single write lock.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *slot* holds one
-//! group's in-memory state and its locks. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
-//! *Deferred* entries wait until their group's index is loaded. A *lease checkpoint* is a log entry with the ages of the leases,
-//! from which the next leader continues. A *fence* is a log entry after which a group rejects requests for its former name (see
-//! `fence.rs`).
+//! An applied change is at first only in memory, where it is called *unstored*. A *checkpoint* later writes it to the on-disk
+//! store. If too much is unstored, applying waits for checkpoints.
+//!
+//! An entry that cannot be applied *halts* its group: the replica applies no further entries, and the other groups continue.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -43,8 +42,8 @@ const RUN_ENTRIES: usize = 256;
 /// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. A small entry can copy large
 /// values.
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
-/// The limit for the responses of one group's entries in one call, in bytes. Every replica holds them all in memory, and does so
-/// again in a replay. Tests use a small limit.
+/// The limit for the total size of one group's responses in one call of `apply`, in bytes. Every replica holds these responses in
+/// memory, also when it replays its log. Tests use a small limit.
 pub(super) const MAX_RESPONSE_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
 impl KvMachine {
@@ -61,6 +60,7 @@ impl KvMachine {
         for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let budget = budgets.entry(run[0].0).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
+                // This writes checkpoints first if too much is unstored.
                 inner.limit_unstored()?;
                 let outcome_count = outcomes.len();
                 inner.apply_run(run, budget, &mut halted, &mut outcomes)?;
@@ -81,9 +81,11 @@ impl KvMachine {
         inner.wake_scheduler_if_needed();
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
             let (id, end, mut budget) = (run[0].0, outcomes.len() + run.len(), MAX_RESPONSE_BYTES);
+            // A slot holds one group's in-memory state and its locks.
             let Some(slot) = inner.find(id).filter(|_| !inner.has_too_much_unstored()) else {
                 break;
             };
+            // Deferred entries wait for the group's key index to load. Later entries must not overtake them.
             let Some(memory) = slot
                 .memory
                 .try_write()
@@ -161,6 +163,7 @@ impl Inner {
             outcomes.extend(run.iter().map(|_| Err(halt.error.clone())));
             return Ok(());
         }
+        // If waiting for this group would delay the others, the entries are deferred: queued, and applied later.
         let Some(memory) = self.lock_or_defer(id, &slot, run) else {
             let skipped = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
                 group: *group,
@@ -209,6 +212,7 @@ impl Inner {
             *memory = Memory::Unknown; // nothing was applied
         }
         if edits(&memory) != old_edit_count {
+            // An edit counts as a use of the key index, which keeps the index in memory.
             slot.touch();
         }
         slot.publish(&memory);
@@ -244,6 +248,7 @@ impl Inner {
         }
         match self.apply_one(id, memory, entry, budget) {
             Ok(result) => {
+                // The task that compares the replicas' digests receives each applied consistency check.
                 if let Ok(Response::Checked(check)) = result {
                     self.publish_check(id, entry.index, check);
                 }
@@ -298,6 +303,7 @@ impl Inner {
         };
         let (error, is_partly_applied) = match contain(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
+                // A response that exceeds the budget is omitted. The request has still taken effect.
                 let Some(left) = writer.budget.left() else {
                     return Ok(result.map(|_| Response::Unanswered));
                 };
@@ -339,8 +345,9 @@ impl Inner {
     }
 }
 
-/// Whether an idle group must be loaded for an entry. Elections, lease checkpoints, comparisons and repeated
-/// compactions leave it idle.
+/// Whether an entry needs the key index, which an idle group does not have in memory.
+///
+/// No-op entries, lease checkpoints, consistency checks and repeated compactions do not need it, so the group can stay idle.
 pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
     match is_command.then(|| decode_operation(entry.payload.clone())) {
@@ -352,8 +359,9 @@ pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     }
 }
 
-/// Whether a request may change the group's state, so that it needs the index and a later checkpoint. An expiry of lease 0 is a
-/// lease checkpoint.
+/// Whether a request may change the group's state, so that it needs the key index and a later checkpoint.
+///
+/// An expiry of lease 0 is not a real expiry: it encodes a lease checkpoint (see `apply_entry`).
 fn is_edit(group: &Group, request: &Request) -> bool {
     match request {
         Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
@@ -385,6 +393,7 @@ fn apply_entry(
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
         EntryKind::Normal => match decode_operation(entry.payload.clone()) {
+            // An expiry of lease 0 encodes a *lease checkpoint*: the ages of the leases, from which the next leader continues.
             Ok(Some(Operation::Request {
                 request: Request::LeaseExpire(LeaseExpiry { id: 0, .. }),
                 ..
@@ -394,6 +403,7 @@ fn apply_entry(
                 }
                 Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
             }
+            // A *fence* is an entry after which the group rejects requests that were sent to its former name (see `fence.rs`).
             Ok(Some(Operation::Request { request, .. }))
                 if writer.is_fenced_off(&request, &entry.payload) =>
             {
@@ -433,7 +443,7 @@ fn apply_entry(
 }
 
 impl Writer<'_> {
-    /// Checks a request against alarms and permissions, and executes it.
+    /// Checks a request against alarms and permissions, and executes it. `is_large` selects the higher limit for a transaction.
     fn request(
         &mut self,
         caller: &Caller,
@@ -481,6 +491,7 @@ impl Writer<'_> {
             Request::LeaseExpire(request) => self.expire(&request)?,
             Request::Name(request) => self.rename(request)?,
             Request::Auth(request) => Response::Auth(self.change_auth(request)?),
+            // This adds the digest of this replica's state to a consistency check.
             Request::Check(check) => Response::Checked(self.fingerprinted(check)),
             Request::Alarm(request) => Response::Alarm(self.change_alarm(&request)),
         })
@@ -576,7 +587,7 @@ impl Writer<'_> {
         Err(Refusal::LeaseNotFound)
     }
 
-    /// Writes the row of a lease to the settings, or deletes the row if the lease is gone.
+    /// Writes a lease's row to the settings (the rows for everything but keys), or deletes the row if the lease is gone.
     fn store_lease(&mut self, id: i64) {
         let setting = self.group.leases.setting(id).map(Setting::encode);
         self.group.settings.put(Setting::lease_key(id), setting);

@@ -1,12 +1,12 @@
-//! Tracks each group's *footprint*, the memory that grows with its data, and stops building an index that would not fit.
+//! Tracks each group's memory use (its *footprint*), and aborts the loading of a key index that would not fit into memory.
 //!
-//! Idle groups may together hold more data than fits into memory. Without this limit: 1. their clients return at the same time; 2.
-//! each request keeps an index in memory; 3. the kernel kills the node, and again after each restart.
+//! A group's index is its in-memory map from keys to revisions. It is built from the store when a request needs it, so idle groups
+//! may together hold more data than fits into memory. Without a limit:
+//! 1. the clients of all those groups return at the same time;
+//! 2. each request keeps an index in memory;
+//! 3. the kernel kills the node, and does so again after each restart.
 //!
-//! An index is measured while it is built, because the store knows only the number of a group's changes, not that of its keys.
-//!
-//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory
-//! state and its locks.
+//! An index is measured while it is built. Its size is not known earlier, because the store counts changes and not keys.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
@@ -65,6 +65,7 @@ impl Inner {
         slot.resident_bytes.store(built_bytes, Relaxed);
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
         let fits = || !exceeds_memory(self.competing_bytes(id, built_bytes));
+        // An index is unpinned while no request is using it.
         if self.unload_until(Slot::is_unpinned, fits) {
             return Ok(());
         }
@@ -73,10 +74,10 @@ impl Inner {
         Err(StoreError::Storage(cause.into()))
     }
 
-    /// Returns the resident bytes of all groups, except those of indexes that are still being built and are smaller than this one.
-    /// If memory is short, the smaller builders abort at their next step.
+    /// Returns the total that must fit into memory for this build to continue: the resident bytes of all groups, except those of
+    /// smaller indexes that are also being built. If memory is short, those smaller builds abort at their next step.
     ///
-    /// Otherwise: 1. two indexes are being built, and only one fits; 2. both builders abort; 3. both start again, for ever.
+    /// Without that exception: 1. two indexes are being built, and only one fits; 2. both abort; 3. both start again, for ever.
     fn competing_bytes(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {

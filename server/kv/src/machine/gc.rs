@@ -1,9 +1,9 @@
-//! Garbage collection after a compaction.
+//! Frees the memory and disk space of the history that a compaction has made obsolete.
 //!
-//! A *sweep* removes the obsolete changes from the index, a *checkpoint* (a write to the store) deletes their rows, and a merge of
-//! the store's files frees the disk space.
-//!
-//! A *slot* holds one group's in-memory state and its locks. *Deferred* entries wait until their group's index is loaded.
+//! The work has three steps:
+//! 1. A *sweep* removes the obsolete changes from the group's in-memory key index.
+//! 2. A *checkpoint* (a write to the on-disk store) deletes their rows.
+//! 3. A merge of the store's files frees the disk space.
 
 use multiraft_engine::types::GroupId;
 
@@ -21,7 +21,8 @@ impl KvMachine {
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        self.inner.read_without_index(id, |_| ())?; // waits for deferred entries
+        // This empty read waits for any entries that are queued until the group's index is loaded.
+        self.inner.read_without_index(id, |_| ())?;
         if let Some(slot) = self.inner.find(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
         }
@@ -30,7 +31,7 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// Finishes the sweeps of all compactions so far, and reclaims disk space.
+    /// Finishes the sweeps of all compactions so far, and reclaims disk space. `slot` holds the group's in-memory state and locks.
     pub(super) fn collect_garbage(
         &self,
         id: GroupId,
@@ -38,7 +39,9 @@ impl Inner {
         effort: Effort,
     ) -> Result<(), KvError> {
         let sweep_result = self.sweep(id, slot);
-        // This continues after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed here.
+        // The store is cleaned even after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed.
+        //
+        // A group's instance id changes when a snapshot replaces its state. It is `None` while the group is not open.
         let instance = |slot: &Slot| {
             slot.memory
                 .read()
@@ -55,7 +58,7 @@ impl Inner {
             if old_instance.is_none() {
                 return Err(error.into());
             }
-            // If the instance has changed, the error belongs to a tree that was replaced meanwhile.
+            // If the instance has changed, the error belongs to files that were replaced meanwhile.
             if instance(slot) == old_instance {
                 halt_if_damaged(id, slot, error)?;
             }
@@ -73,6 +76,7 @@ impl Inner {
         loop {
             let needs_sweep =
                 |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
+            // `dropped` counts the changes that have left the index, and whose rows are still in the store.
             let (needs_sweep, dropped) = match slot.memory.read().opened_group() {
                 Some(group) => (needs_sweep(group), group.dropped.len()),
                 None => return Ok(()),

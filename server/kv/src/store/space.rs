@@ -1,13 +1,13 @@
-//! Reserves disk space for the store in the [`Account`] (the free space bookkeeping) of its file system, and retries work that
-//! lacks space or file descriptors.
+//! Reserves disk space for the store's writes, and retries work that fails for lack of space or file descriptors.
 //!
-//! No checkpoint can be written to a full disk. Entries are then applied in memory up to the limit of unstored changes, and after
-//! that the apply stage waits for free space.
+//! The store shares its disk with the Raft log. An [`Account`] tracks the free space, and a [`Claim`] on it keeps bytes reserved
+//! until the claim is dropped.
 //!
-//! Merges and rewrites need space before they free any. Together they may use only [`Account::room_to_rewrite`] bytes, so some may
-//! have to wait. `Claim` is the account's type for reserved bytes.
-//!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*.
+//! The store has two kinds of writes:
+//! - A *checkpoint* writes a group's in-memory changes. On a full disk, entries are applied in memory up to a limit, and applying
+//!   then waits for free space.
+//! - A *rewrite* merges files or copies their live rows. It needs space before it frees any, so all rewrites together may use only
+//!   [`Account::room_to_rewrite`] bytes, and some may have to wait.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ pub(crate) struct Space {
     released: Condvar,
 }
 
-/// The space that one merge or rewrite may fill until this is dropped.
+/// The space that is reserved for one rewrite until this is dropped.
 #[must_use]
 pub(super) struct Reservation<'a> {
     space: &'a Space,
@@ -80,6 +80,7 @@ impl Space {
     /// Reserves the space for a write of this size. Fails if it would fill the disk, which the log shares.
     pub fn reserve_for_write(&self, bytes: u64) -> Result<Claim, StoreError> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
+        // `Accepted` is the highest priority: the entries behind this write are in the log already.
         let claim = self.account.claim(Priority::Accepted, bytes);
         claim.map_err(|_| StoreError::Full)
     }
@@ -90,8 +91,9 @@ impl Space {
         self.reserve_for_write(bytes).map(drop)
     }
 
-    /// Waits until a rewrite of at most `bytes` fits into [`Account::room_to_rewrite`] together with the running ones. A rewrite
-    /// that is too large for that waits until no other one runs, and must then work in smaller steps.
+    /// Reserves `bytes` for a rewrite. Waits until all running rewrites and this one fit into [`Account::room_to_rewrite`].
+    ///
+    /// A rewrite that exceeds that limit alone waits until no other one runs, and must then work in smaller steps.
     pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
@@ -102,6 +104,7 @@ impl Space {
         Reservation {
             space: self,
             bytes,
+            // `hold` claims the bytes without checking that they are free.
             _claim: self.account.hold(bytes.min(self.account.room_to_rewrite())),
         }
     }
@@ -111,8 +114,7 @@ impl Space {
         self.queue.is_locked()
     }
 
-    /// Fails while less than half of the safety margin is free. That margin is the disk space that ordinary log entries must leave
-    /// free.
+    /// Fails if the free space is below half of the safety margin that ordinary log entries must leave free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check(self.account.floor(Priority::Entries) / 2)
     }
@@ -125,7 +127,9 @@ impl Space {
         }
     }
 
-    /// Measures the volume. `unstored_bytes` is the size of the applied changes that wait for a checkpoint.
+    /// Refreshes the account's view of the free space, and clears `is_full` if checkpoints can be written again.
+    ///
+    /// `unstored_bytes` is the size of the applied changes that wait for a checkpoint.
     pub fn measure(&self, unstored_bytes: u64) {
         self.account.set_unstored(unstored_bytes);
         self.account.measure();

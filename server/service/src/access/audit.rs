@@ -23,7 +23,9 @@ pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
     }
 }
 
-/// Returns the name and the address of a request's client. A client with only a tenant's certificate is named `tenant-ID`.
+/// Returns the name and the address of a request's client.
+///
+/// The name is the common name in the client's certificate. A tenant's certificate without one gives the name `tenant-ID`.
 pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
     let names = ClientNames::of(extensions).ok().flatten();
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);

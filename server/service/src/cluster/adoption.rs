@@ -1,8 +1,10 @@
-//! Brings running nodes under a directory, the group that lists the cluster's nodes and groups.
+//! Creates the cluster's directory, and adds running nodes to it.
 //!
-//! `cluster init` creates ("founds") the directory. An adoption enrols nodes that already have groups.
-//! A node is enrolled when the directory has bound its id to its incarnation, the random id of its data directory. An enrolled node
-//! refuses peers that are not enrolled, so nodes that share groups are always enrolled together.
+//! The *directory* is the Raft group that holds a record of each node and each group. `cluster init` creates ("founds") it.
+//!
+//! A node is *enrolled* when the directory has recorded its id and its *incarnation*, the random id of its data directory. An
+//! *adoption* enrols nodes that already run groups. An enrolled node refuses peers that are not enrolled, so an adoption finds all
+//! nodes that share groups, and enrols them together.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,8 +46,9 @@ pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord
 }
 
 impl Agent {
-    /// Makes the incarnation durable by writing to an empty log.
-    /// An empty log draws a new incarnation at each start, since it may have lost its files.
+    /// Makes this node's incarnation permanent, before the directory records it.
+    ///
+    /// A log without any write draws a new incarnation at each start, since it may have lost its files. One dummy write ends that.
     pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
         let empty_write = GroupWrite {
@@ -62,7 +65,9 @@ impl Agent {
         written.map_err(|error| Status::unavailable(format!("node {}: {error}", self.id())))
     }
 
-    /// Enrols this node with records that list it. They are stored before they take effect. The caller holds `enrolling`.
+    /// Enrols this node, given records that list it. The records are stored before they take effect.
+    ///
+    /// The caller must hold the `enrolling` lock.
     pub(super) async fn enrol(&self, records: Records) -> Result<(), Status> {
         let own = (self.id(), self.node.about.incarnation);
         if !records
@@ -111,6 +116,7 @@ impl Agent {
             ));
         }
         let mut last_claim = self.enrolling.lock().await;
+        // A directory id of 0 means that the node is not enrolled. Only a recovery (`wants_records`) claims an enrolled node.
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
         if request.claim != 0 && (description.directory_id == 0 || request.wants_records) {
             if last_claim
@@ -126,11 +132,13 @@ impl Agent {
         }
         drop(last_claim);
         if request.wants_records {
+            // The changes since revision 0 are all records.
             description.records = Some(self.records().read().since(0));
             return Ok(description);
         }
         for replica in self.node.host.status(&[]).await {
             let membership = &replica.membership;
+            // A sighting is the description of a replica that the directory receives.
             let mut group_description = self.sighting(replica.group, membership);
             group_description.incarnations = (membership.incarnations.iter())
                 .map(|(node, incarnation)| (node.get(), *incarnation))
@@ -182,6 +190,7 @@ impl Agent {
             })?;
             match self.node.transport.identify(&address).await {
                 Ok(node) => pending.push((node, address)),
+                // `Duplicate` means that the node at this address has this node's own id.
                 Err(multiraft_transport::Error::Duplicate(_)) if self.is_own_address(&address) => {}
                 Err(error) => return Err(refused(format!("the Raft port at {address}: {error}"))),
             }
@@ -209,7 +218,7 @@ impl Agent {
         Ok(found)
     }
 
-    /// Whether an address that has responded with this node's id can be this node's own.
+    /// Whether an address that has responded with this node's id may belong to this node. Only the ports are compared.
     pub(super) fn is_own_address(&self, other: &PeerAddress) -> bool {
         address(&self.node.about.raft_address).is_some_and(|own| own.port == other.port)
     }
@@ -227,7 +236,7 @@ impl Agent {
         Err(refused(adoption.obstacles.join("; ")))
     }
 
-    /// Waits briefly for the records of adopted groups. A group without a leader gets its record later.
+    /// Waits briefly until the directory has a record of each adopted group. A group without a leader gets its record later.
     pub(super) async fn await_records(&self, found: &[Description]) {
         let has_all = || {
             let catalog = self.records().read();
@@ -255,6 +264,7 @@ impl Agent {
             .find_nodes(vec![own], &adopt, self.node.about.incarnation)
             .await?;
         let adoption = self.examine(&found, request.is_dry_run)?;
+        // This builds the directory's first records, with a random directory id.
         let records = founding::found(rand::random(), &request, self.id(), adoption.nodes.clone())?;
         if request.is_dry_run {
             return Ok(adoption);

@@ -1,6 +1,8 @@
-//! The calls for two recoveries after a lost quorum: that of an ordinary group, and that of the directory.
+//! Handles two operator requests that follow a lost quorum.
 //!
-//! The directory is the group that holds a record of each node and each group.
+//! The *directory* is the Raft group that holds a record of each node and each group. Every node keeps a copy of those records.
+//! - Before an ordinary group is recovered, `check_recovery` asks the directory whether it objects.
+//! - If the directory itself has lost its quorum, `recover` creates it again from the copies on the surviving nodes.
 
 use std::time::Duration;
 
@@ -27,8 +29,10 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 impl Agent {
     /// Fails if the directory refuses the recovery of a group's quorum. A directory without a leader refuses nothing.
     pub async fn check_recovery(&self, group: GroupId, survivors: Vec<u32>) -> Result<(), Status> {
+        // `Sighting` is the message that describes a group. Here it only carries the group's id and its survivors.
         let (mut proposal, started_at) = (Sighting::default(), Instant::now());
         (proposal.group_id, proposal.nodes) = (group.0, survivors);
+        // The directory is asked only about a group for which it has a record.
         while record_of(&self.records().read(), group, self.node.about.node).is_some()
             && let Some(status) = self.reason_to_refuse(&proposal).await
         {
@@ -52,6 +56,7 @@ impl Agent {
         if status.code() != Code::Unavailable {
             return (status.code() == Code::FailedPrecondition).then_some(status);
         }
+        // This node cannot reach the directory's leader, so it asks the other nodes whether they can.
         let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
         let others = nodes.iter().filter(|node| node.node_id != self.id());
         let descriptions =
@@ -64,12 +69,14 @@ impl Agent {
 
     /// Recovers the directory: creates it again on this node, with a higher generation number.
     pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
+        // This fails if the node belongs to no directory.
         self.cluster()?;
+        // A barrier is an empty request, which succeeds only if the directory has a leader.
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        // A claim reserves a surviving node for one recovery. Each survivor grants one at a time, so two recoveries cannot create
-        // the same generation.
+        // This recovery *claims* each survivor, so that two concurrent recoveries cannot create the same generation. A node grants
+        // one claim at a time. The claim's id is this node's incarnation, the random id of its data directory.
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self
@@ -88,11 +95,13 @@ impl Agent {
                 Next::Claim(node) => {
                     recovery.on_copy(&node, self.fetch_records(&node, claim).await);
                 }
+                // A node that was declared lost is asked without a claim, to confirm that it does not respond.
                 Next::Probe(node) => recovery.on_copy(&node, self.fetch_records(&node, 0).await),
-                // The new directory is created ("founded") from these records.
+                // `Found` means "to found": the new directory is created from these records.
                 Next::Found(records, survivors) => break (records, survivors),
             }
         };
+        // The survivors store the new records before this node does.
         for node in &records.nodes {
             let id = NodeId::new(node.node_id).filter(|id| survivors.contains(id));
             if let Some((id, address)) = id.zip(address(&node.raft_address)) {
@@ -110,14 +119,16 @@ impl Agent {
                     })?;
             }
         }
+        // This node stores and applies the records last. The lock keeps concurrent enrolments out.
         let enrolling = self.enrolling.lock().await;
         self.enrol(records).await?;
         drop(enrolling);
+        // An empty adoption request returns when the new directory has a leader and the nodes have reported to it.
         let outcome = self.submit(Order::Adopt(AdoptRequest::default())).await?;
         Ok(outcome.changed.unwrap_or_default())
     }
 
-    /// Requests a node's copy of the records. A nonzero `claim` also reserves the node for this recovery.
+    /// Requests a node's copy of the records. A nonzero `claim` also claims the node for this recovery.
     ///
     /// Returns `None` if the node does not respond, or runs with another data directory than its record names.
     async fn fetch_records(&self, node: &NodeRecord, claim: u64) -> Option<Description> {

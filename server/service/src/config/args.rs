@@ -16,7 +16,7 @@ use super::values::{
 use super::{DefaultGroup, Retention};
 use crate::config::{API_PORT, CLUSTER_ID, DEFAULT_GROUP, GROUP_DOMAIN, HOST, RAFT_PORT};
 
-/// The headings of the help. Each flag names its own, because the order of the fields is that of `config print`.
+/// The headings of the help. Each flag sets its own heading, because the fields are ordered for `config print`, not for the help.
 pub(super) mod heading {
     pub(in crate::config) const NODE: &str = "Node";
     pub(in crate::config) const CLUSTER: &str = "Cluster";

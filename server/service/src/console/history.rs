@@ -1,4 +1,4 @@
-//! Samples this node's rates and latencies, and keeps those of the last five minutes.
+//! Samples this node's rates and latencies for the web console, and keeps those of the last five minutes.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The number of samples that are kept.
 pub(super) const SAMPLES: usize = 150;
 
-/// The sampled values, the newest first, and the number of CPU cores that the process used in the last period.
+/// Field 0 has the sampled values, the newest first. Field 1 is the number of CPU cores that the process used in the last period.
 #[derive(Default)]
 pub(super) struct History(pub Mutex<(Series, f64)>);
 
@@ -33,6 +33,7 @@ impl History {
         loop {
             let previous = read_counters();
             tokio::time::sleep(PERIOD).await;
+            // `take_served` returns the statistics of the client requests since its previous call.
             let (now, request_stats) = (read_counters(), node.gate.tenants().traces.take_served());
             let elapsed = now.0 - previous.0;
             let rate = |count: u64| count as f32 / elapsed.as_secs_f32();

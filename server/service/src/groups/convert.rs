@@ -56,9 +56,9 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
     group(config).map(|(group, membership)| (group, founding(membership)))
 }
 
-/// Returns the initial membership of a new group.
-/// It records the command format in use at the group's creation ("founding"). A group with that record reports its own cluster id
-/// to clients.
+/// Prepares the membership of a group that is being created ("founded"), by recording the current version of the command format.
+///
+/// A group with that record reports a cluster id of its own to clients.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
     membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
     membership
@@ -173,6 +173,7 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
         last_index: status.last.0,
         members: member_configs(&status.membership),
         snapshot_index: status.snapshot.0,
+        // `seen.last` holds the index and the term of the last entry.
         last_term: status.seen.last.1.0,
         membership_index: status.seen.membership.0,
         log_bytes,
@@ -286,8 +287,9 @@ fn invalid(text: impl Into<String>) -> Status {
     Status::invalid_argument(text)
 }
 
-/// Returns the timeout ("patience") for the waits within a call.
-/// It is 95 % of the client's timeout, so that the response can still give the cause of the delay.
+/// Returns how long a handler may wait within a call, or `None` if the client sets no limit.
+///
+/// The limit is 95 % of the client's timeout, so that a response with the cause of the delay still reaches the client.
 pub fn patience(metadata: &MetadataMap) -> Option<Duration> {
     timeout(metadata.as_ref()).map(|client_timeout| client_timeout / 20 * 19)
 }
@@ -315,9 +317,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_calls_says_how_long_to_wait() {
+    fn the_wait_limit_is_95_percent_of_a_valid_grpc_timeout() {
         let second = Duration::from_secs(1);
-        for (text, given) in [
+        for (text, client_timeout) in [
             ("1H", Some(3600 * second)),
             ("30M", Some(1800 * second)),
             ("60000000u", Some(60 * second)),
@@ -335,7 +337,7 @@ mod tests {
             if let Ok(value) = text.parse() {
                 metadata.insert("grpc-timeout", value);
             }
-            let expected = given.map(|given| given / 20 * 19);
+            let expected = client_timeout.map(|client_timeout| client_timeout / 20 * 19);
             assert_eq!(patience(&metadata), expected, "{text}");
         }
     }

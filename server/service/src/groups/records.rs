@@ -1,9 +1,9 @@
-//! This node's copy of the directory's records, in memory and in a file.
+//! This node's copy of the cluster's metadata, in memory and in a file.
 //!
-//! The directory is the group that holds a record of each node and each group. A node with a record there is called enrolled. A
-//! tenant is the user of one group, and keeps its id when a restore replaces that group.
+//! The metadata is a record of each node and each group. A Raft group called the *directory* stores it, and a node with a record
+//! there is *enrolled*. Requests read routes, policies and credentials from the local copy, so they never wait for the directory.
 //!
-//! Routes, policies and credentials are read from here, so no request of a tenant waits for the directory.
+//! A *tenant* is the user of one group. It keeps its id and its certificates when a restore replaces that group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,8 +32,8 @@ use crate::error::BackendError;
 pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long a conflict lasts after a peer has sent records that contradict the local ones, as after a rollback of disks.
-/// A node without a leader asks its peers far more often.
+/// How long this copy counts as disputed after a peer has sent records that contradict it, as after a rollback of disks.
+/// A node without a leader queries its peers far more often than this, so a lasting conflict is noticed again in time.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
@@ -45,12 +45,13 @@ pub(crate) fn now() -> Duration {
 /// This node's copy of the directory's records. It is empty on a node that is not enrolled.
 #[derive(Debug, Default)]
 pub struct LocalRecords {
+    /// The records, with their lookup tables.
     catalog: RwLock<Catalog>,
     /// The last contact with the directory's leader.
     contact: Mutex<Option<Contact>>,
-    /// When a peer last showed records of another history.
+    /// When a peer last sent records that contradict this copy.
     contradicted_at: Mutex<Option<Instant>>,
-    /// The engine's list of replicas that a quorum recovery has left out.
+    /// The engine's list of *outcasts*: local replicas that a quorum recovery has excluded from their groups.
     /// The engine may learn of a recovery before the records do.
     supervision: OnceLock<Arc<Supervision>>,
     changes: watch::Sender<()>,
@@ -61,6 +62,8 @@ pub struct LocalRecords {
 }
 
 impl TenantKeys for LocalRecords {
+    /// Returns the key that verifies a tenant's certificate. `claim` is what the certificate states: its tenant, and the generation
+    /// of the authority that has signed it.
     fn public_key(&self, claim: TenantClaim) -> Option<Vec<u8>> {
         let catalog = self.read();
         let group = catalog.group(self.group_of_tenant(claim).ok()?.0)?;
@@ -120,13 +123,13 @@ impl LocalRecords {
         self.contact().filter(|contact| contact.is_current(now()))
     }
 
-    /// Records that a peer has records of another history. Returns whether this begins a new conflict.
+    /// Notes that a peer's records contradict this copy. Returns whether this begins a new conflict.
     pub(crate) fn record_contradiction(&self) -> bool {
         let last = self.contradicted_at.lock().replace(Instant::now());
         last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
     }
 
-    /// Whether peers have another history, and no leader has confirmed this copy lately.
+    /// Whether a peer has recently contradicted this copy, and no leader has recently confirmed it.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let is_confirmed = |contact: Contact| now().saturating_sub(contact.at) < CONFLICT_TIME;
         let contradicted_at = *self.contradicted_at.lock();
@@ -144,13 +147,13 @@ impl LocalRecords {
     /// Applies records to the copy. Returns whether the copy has changed.
     pub(crate) fn apply(&self, records: Records) -> bool {
         let mut catalog = self.catalog.write();
-        let rights = |group: &GroupRecord| {
+        let access_state = |group: &GroupRecord| {
             let policy = group.policy.unwrap_or_default();
             (is_live(group), policy.oldest_credential_generation)
         };
         let revokes = records.groups.iter().any(|new| {
             let old = catalog.group(new.group_id);
-            old.is_some_and(|old| rights(old) != rights(new))
+            old.is_some_and(|old| access_state(old) != access_state(new))
         });
         let has_changed = catalog.apply(records);
         drop(catalog);
@@ -165,6 +168,7 @@ impl LocalRecords {
     /// addresses of the others.
     pub(crate) fn admit_peers(&self, transport: &multiraft_transport::TcpTransport) {
         let catalog = self.read(); // held, so that an older list of nodes cannot overwrite a newer one
+        // The roster lists the enrolled nodes, for the peer handshake.
         if let Some(roster) = catalog.roster() {
             transport.set_roster(roster);
             // A node's "wish" is the state that the operator has requested for it.
@@ -175,16 +179,17 @@ impl LocalRecords {
         }
     }
 
-    /// Tells the engine that a directory supervises its replicas, if this node is enrolled.
+    /// Calls [`Self::keep_outcasts`] if this node is enrolled.
     pub(crate) fn supervise(&self, supervision: &Arc<Supervision>) {
         if self.is_enrolled() {
             self.keep_outcasts(supervision);
         }
     }
 
-    /// Makes the engine stop an outcast (a replica that a quorum recovery has left out) instead of deleting it.
+    /// Makes the engine stop an outcast replica instead of deleting it. The directory then decides when it is deleted.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.supervision.get_or_init(|| Arc::clone(supervision));
+        // The engine also learns which group ids are those of directories.
         supervision.begin(FIRST_DIRECTORY);
     }
 
@@ -192,6 +197,7 @@ impl LocalRecords {
     pub(crate) async fn save(self: Arc<Self>, records: Option<Records>) -> io::Result<()> {
         let saved = tokio::task::spawn_blocking(move || {
             let path = self.path.lock();
+            // The changes since revision 0 are all records.
             let records = records.unwrap_or_else(|| self.read().since(0));
             checked_file::write(&path, &records)
         });
@@ -204,6 +210,7 @@ impl LocalRecords {
         while !is_saved || changes.changed().await.is_ok() {
             let started_at = Instant::now();
             let saved = Arc::clone(&self).save(None).await;
+            // Only the first of several consecutive failures is logged.
             if let (Err(error), true) = (&saved, is_saved) {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
@@ -220,7 +227,8 @@ impl LocalRecords {
         Some(GroupId(catalog.of_tenant_from(directory, tenant)?.group_id))
     }
 
-    /// Returns a predicate that tells whether a group is an import that serves no tenant yet.
+    /// Returns a predicate that tells whether a group was imported from a snapshot for a tenant, and does not serve it yet.
+    /// Clients cannot reach such a group, so the state machine pauses its leases.
     pub(crate) fn imports(self: &Arc<Self>) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
         let records = Arc::clone(self);
         Box::new(move |group| records.read().group(group.0).is_some_and(is_import))
@@ -241,7 +249,8 @@ impl LocalRecords {
                 .is_some_and(|it| it.is_outcast(group))
     }
 
-    /// Returns the groups' ports that `node` serves, by the rules of [`names::named`].
+    /// Returns each group's dedicated client port, for the groups whose port `node` serves.
+    ///
     /// `local_ports` has the ports that are stored in the node's replicas. A group's record takes precedence over them.
     pub(crate) fn ports(
         &self,
@@ -251,6 +260,7 @@ impl LocalRecords {
         let catalog = self.read();
         local_ports.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
         for (port, groups) in catalog.ports() {
+            // If several groups have the same port, a node serves it only for a group whose record applies to that node.
             let is_served = |group: &GroupId| {
                 groups.len() == 1 || names::record_of(&catalog, *group, node).is_some()
             };
@@ -297,6 +307,7 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
+            // A tenant of this directory that is missing from the copy does not count as revoked.
             let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);

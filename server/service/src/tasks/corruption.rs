@@ -1,12 +1,13 @@
-//! Compares the digests of each group's members through the group's log.
+//! Detects replicas whose data has diverged, by comparing the digests of each group's members.
 //!
-//! The leader begins one comparison per period for each group that has changed, and any member begins one after it has
-//! loaded the group. An idle group gets no further entry and stays quiesced.
+//! A *comparison* runs through the group's log: one member proposes a `Check` entry, and the members report their digests in
+//! further `Check` entries. [`compare`] evaluates them. A member whose digest differs from the majority's raises the CORRUPT alarm.
+//! It then refuses clients until an operator makes it join the group again.
 //!
-//! [`compare`] makes the decisions. A member whose state differs from the majority's raises the alarm CORRUPT, and refuses its
-//! clients until an operator has it join again.
+//! The leader begins one comparison per period if the group has changed. Any member also begins one after it has loaded the group
+//! from disk. An idle group gets no further entries, and stays quiesced.
 //!
-//! Each group's id determines its phase (time slot) within the period, so the groups of a node do not all compare at once.
+//! The period is divided into phases, and a group's id selects its phase, so the groups of a node do not all compare at once.
 //!
 //! [`compare`]: multiraft_kv::compare
 
@@ -37,6 +38,7 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Takes part in the comparisons of this node's groups. Never returns.
 ///
 /// The node begins a comparison in each `period` for each changed group that it leads. With a period of zero, it begins none.
+/// `gate` gives access to each group's log and state.
 pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     let mut checks = gate.backend().machine().checks();
     let member = gate.backend().header_info().member_id;
@@ -69,8 +71,8 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
 struct Checker<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
-    /// The groups whose comparison was applied before this task started. They count as verified, but the result was never
-    /// checked. They are compared again, so that a diverged replica of an idle group is noticed.
+    /// The groups that applied a `Check` entry before this task started, so that nothing evaluated it. They are compared again.
+    /// Otherwise a diverged replica of an idle group would go unnoticed.
     missed: BTreeSet<GroupId>,
     /// The proposals in flight. They run as tasks, so a group without a quorum does not delay the comparisons of the others.
     proposals: JoinSet<()>,
@@ -80,10 +82,13 @@ impl<B: Backend> Checker<B> {
     /// Handles an applied check, in which a member (possibly this one) reports its digest.
     async fn on_check(&mut self, applied: AppliedCheck) {
         let group = applied.group;
+        // `begun_by` is 0 in the entry that begins a comparison.
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
         }
+        // `note` records the entry, and returns the range of history that this member still has to hash, if any.
         if let Some(part) = self.comparisons.note(&applied) {
+            // `ask` runs the query on a thread that may block.
             let hashed = self.gate.ask(group, move |m| m.hash_of(group, part));
             match hashed.await {
                 Ok(Some(hash)) => self.comparisons.found(group, hash),
@@ -103,6 +108,7 @@ impl<B: Backend> Checker<B> {
             Decision::Nothing => {}
             // This member reports its own digest.
             Decision::Say(check) => self.propose(group, Request::Check(check)),
+            // The digests differ, and none has a majority.
             Decision::Raise => {
                 tracing::error!(
                     %group,
@@ -120,6 +126,7 @@ impl<B: Backend> Checker<B> {
                 );
                 self.propose_alarm(own, group, AlarmAction::Activate);
             }
+            // This member has the alarm, but its digest now matches the majority's.
             Decision::End => {
                 tracing::info!(%group, "this member's data is that of the majority again");
                 self.propose_alarm(own, group, AlarmAction::Deactivate);
@@ -129,29 +136,32 @@ impl<B: Backend> Checker<B> {
 
     /// Begins a comparison for each group of this phase that is due, and that this node leads or has just loaded.
     ///
-    /// In each phase, a leader with the alarm transfers its leadership, because such a leader neither expires leases nor sends
+    /// A leader with the CORRUPT alarm also transfers its leadership, in any phase. Such a leader neither expires leases nor sends
     /// snapshots.
     async fn begin_due_comparisons(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
         let machine = backend.machine();
         let is_in_phase = |group: &GroupId| group.0 % PHASES == phase;
-        let candidates = machine.uncompared().into_iter();
-        let candidates = candidates.chain(self.comparisons.differing());
-        let candidates = candidates.chain(self.missed.iter().copied());
-        let candidates =
-            candidates.filter(|group| is_in_phase(group) || machine.is_corrupt(*group));
-        let candidates: BTreeSet<GroupId> = candidates.collect();
-        if candidates.is_empty() {
+        // A group is due if it has changed, if its members differed last time, or if its last comparison was missed.
+        let due_groups = machine.uncompared().into_iter();
+        let due_groups = due_groups.chain(self.comparisons.differing());
+        let due_groups = due_groups.chain(self.missed.iter().copied());
+        let due_groups =
+            due_groups.filter(|group| is_in_phase(group) || machine.is_corrupt(*group));
+        let due_groups: BTreeSet<GroupId> = due_groups.collect();
+        if due_groups.is_empty() {
             return;
         }
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
-        for group in candidates {
+        for group in due_groups {
             let leads = led.contains(&group);
+            // A replica is unverified if it was not compared since this node loaded it. Only this node knows that.
             if !leads && !machine.is_unverified(group) && !self.missed.contains(&group) {
                 continue;
             }
             let alarmed = self.alarmed(group).await.unwrap_or_default();
             if leads && machine.is_corrupt(group) {
+                // The new leader must not be one of the alarmed members.
                 backend.hand_over(group, &alarmed);
             }
             if is_in_phase(&group) {
@@ -167,7 +177,8 @@ impl<B: Backend> Checker<B> {
         for &former_member in alarmed.iter().filter(has_left_group) {
             self.propose_alarm(former_member, group, AlarmAction::Deactivate);
         }
-        // A member without connected peers compares only if there is an alarm that the comparison could end.
+        // The attendance counts the voters and the connected members. A member without connected peers begins a comparison only if
+        // that could end an alarm.
         let attendance = backend.attendance(group);
         let attendance = attendance.filter(|all| all.connected > 1 || !alarmed.is_empty());
         if let Some(attendance) = attendance {
@@ -176,7 +187,7 @@ impl<B: Backend> Checker<B> {
         }
     }
 
-    /// Returns the members with the alarm, or `None` if the local replica cannot be read.
+    /// Returns the members with the CORRUPT alarm, or `None` if the local replica cannot be read.
     async fn alarmed(&self, group: GroupId) -> Option<BTreeSet<u64>> {
         if !self.gate.backend().machine().has_alarm(group) {
             return Some(BTreeSet::new());

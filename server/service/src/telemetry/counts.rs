@@ -83,6 +83,7 @@ impl CountsByGroup {
         }
         exists(group).then(|| {
             let mut all = self.0.write();
+            // Deleted groups are pruned only when the map is full. The spare capacity keeps that scan rare.
             if all.len() == all.capacity() {
                 all.retain(|group, _| exists(*group));
                 let kept = all.len();

@@ -1,7 +1,6 @@
 //! `v3lockpb.Lock`: distributed locks. A client holds a lock until it unlocks it or its lease expires.
 //!
-//! The [`Gate`] is the path to a group's log and state. A [`Binding`] ties a waiting call to the name by which its client chose
-//! the group, and `guard` ends the call if that name no longer refers to the group.
+//! The clients of a lock form a queue of keys in the group, and the first in the queue holds the lock.
 
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
@@ -19,6 +18,7 @@ use crate::groups::gate::Gate;
 /// etcd's `Lock` service.
 #[derive(Debug, Clone)]
 pub struct LockService<B> {
+    /// Gives access to each group's log and state.
     gate: Gate<B>,
 }
 
@@ -32,16 +32,20 @@ impl<B: Backend> LockService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
+        // A client may select its group by name. The binding remembers that name for as long as the call waits.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
+        // A request without a lease gets a new one.
         let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
+        // `guard` ends the wait with an error if the name stops referring to this group.
         let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
         let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Reply<UnlockResponse> {
+        // `enter` resolves the request's group and its client's credentials.
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,

@@ -1,7 +1,9 @@
-//! Lists the bucket to find where a group's backup continues: its timeline (branch of history) and its position.
+//! Lists the bucket to find where a group's continuous backup resumes.
 //!
-//! A chain is a base (a whole copy of the group) and the slices of later changes. The tip is the end of the newest chain, and a cut
-//! is a consistent view of the local replica. To "join" a chain is to rebuild the state from its objects.
+//! The bucket stores a group as chains of objects. A chain starts with a full copy (a *base*), and continues with incremental
+//! uploads (*slices*). The group may add slices to the newest chain only if its own history includes that chain's content.
+//!
+//! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -16,7 +18,9 @@ use super::{Feed, Outcome, Progress};
 use crate::backup::{QUORUM_TIMEOUT, Shipper};
 
 impl Feed {
-    /// Sets the timeline and the progress. Returns the round's outcome instead if a later round has to decide.
+    /// Sets the timeline and the position at which uploads resume, and returns `None`.
+    ///
+    /// If that cannot be decided yet, returns the outcome with which the current upload attempt ends.
     pub(super) fn list(
         &self,
         shipper: &Shipper,
@@ -24,9 +28,11 @@ impl Feed {
         progress: &mut Progress,
         streams: Streams,
     ) -> Result<Option<Outcome>, Error> {
+        // The tip is the end of the newest chain in the bucket.
         let mut tip = archive.tip(Timeline::of_term(self.group.0, self.term.0))?;
         let chain_end =
             |position: Option<Position>| position?.last.map(|it| (it.timeline, it.end(), it.time));
+        // `Descent` says how the group's history relates to the chain. A chain that ends where this feed left it needs no check.
         let descent =
             if tip.position.is_some() && chain_end(tip.position) == chain_end(progress.position) {
                 Some(Descent::Proven)
@@ -36,6 +42,7 @@ impl Feed {
         // `unproven` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven) = match descent {
             None => return Ok(Some(Outcome::NotReady)),
+            // The check must download the whole chain, which only the task that uploads bases may do.
             Some(Descent::NeedsJoin) => {
                 self.has_gap.store(true, SeqCst);
                 self.base_is_due.notify_one();
@@ -58,7 +65,7 @@ impl Feed {
 
     /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale.
     ///
-    /// A group counts as behind the bucket only if it is still behind after a read index that follows the listing.
+    /// A group counts as behind the bucket only if it is still behind after a read index that was requested after the listing.
     /// Otherwise: 1. a leader is deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
     fn descent(
         &self,
@@ -69,6 +76,7 @@ impl Feed {
     ) -> Result<Option<Descent>, Error> {
         let host = &shipper.node.host;
         let compare = || -> Result<(Descent, Cut), Error> {
+            // A cut is a consistent view of the local replica.
             let cut = host.machine().cut_with_digest(self.group, tip.revision());
             let cut = cut.map_err(|error| Error::Replica(error.into()))?;
             Ok((tip.descent(&cut)?, cut))
@@ -79,14 +87,17 @@ impl Feed {
                 .bucket
                 .wait(host.read_index_within(self.group, QUORUM_TIMEOUT))?;
             (descent, cut) = compare()?;
+            // The replica must have applied the read index. `cut.end().1` is the index of its last applied entry.
             if !confirmed.is_ok_and(|index| index.0 <= cut.end().1) {
                 return Ok(None);
             }
         }
+        // A quorum recovery may have ended this replica's right to upload.
         if !self.may_ship(&cut) {
             return Ok(None);
         }
-        // Rebuilding the chain's state downloads as much data as a base has, so it needs the permits of a base.
+        // `descent_by_join` rebuilds the state from the chain's objects, which downloads as much data as a base has. Only an
+        // attempt that may upload a base (`Streams::Both`) holds the permit for such a large transfer.
         if descent == Descent::NeedsJoin && streams == Streams::Both {
             descent = archive.descent_by_join(tip, &cut)?;
         }
@@ -95,7 +106,7 @@ impl Feed {
 
     /// Returns the new timeline for a group whose history differs from that in the bucket.
     ///
-    /// If the bucket shows a later quorum recovery, the directory must confirm that this node is still a member.
+    /// If the bucket shows a later quorum recovery, the cluster's metadata must confirm that this node is still a member.
     /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
     /// old data becomes the tenant's newest restore point.
     fn new_timeline(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {

@@ -4,10 +4,9 @@
 //! shard ─ publish ─▶ ring ◀─ takes new events ─ watcher ◀─ wakes in batches ─ Feed::wake_watchers
 //! ```
 //!
-//! The publisher adds an event to the ring, and wakes at most one task. Each wake-up of a watcher costs a pass through gRPC and a
-//! socket write, for one event or for a hundred. The waking task therefore wakes only [`LOT`] watchers in each [`PAUSE`], in the
-//! order
-//! in which they began to wait. With more watchers, each is woken later and gets more events at once.
+//! Each wake-up of a watcher costs a pass through gRPC and a socket write, whether it delivers one event or a hundred. The
+//! publisher therefore wakes no watcher itself. A separate task wakes them in batches of [`LOT`], with a [`PAUSE`] after each
+//! batch, in the order in which they began to wait. With more watchers, each is woken later and gets more events at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -22,7 +21,7 @@ use tokio_stream::Stream;
 
 /// The capacity of the ring. A watcher that lags by more events is cut off.
 pub const RING_EVENTS: usize = 16 << 10;
-/// The number of watchers that are woken in one batch ("lot").
+/// The batch size: the number of watchers that are woken together.
 pub const LOT: usize = 5;
 /// The time between two batches. With [`LOT`], it bounds the wake-ups at 250 per second, because they take processor time from
 /// requests. With 1,000 watchers, an event can therefore be four seconds late.
@@ -226,15 +225,15 @@ mod tests {
         }
     }
 
-    fn look(watcher: &mut Watcher) -> Poll<Option<Result<Event, Lost>>> {
+    fn poll_once(watcher: &mut Watcher) -> Poll<Option<Result<Event, Lost>>> {
         Pin::new(watcher).poll_next(&mut Context::from_waker(Waker::noop()))
     }
 
-    fn has(event: Event) -> Poll<Option<Result<Event, Lost>>> {
+    fn ready_with(event: Event) -> Poll<Option<Result<Event, Lost>>> {
         Poll::Ready(Some(Ok(event)))
     }
 
-    fn wake_lot(feed: &Feed) -> usize {
+    fn wake_batch(feed: &Feed) -> usize {
         let batch = feed.ring.lock().take_batch();
         batch
             .into_iter()
@@ -243,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_gets_what_is_new_in_order_and_then_waits_for_its_turn() {
+    fn a_watcher_gets_new_events_in_order_and_then_waits_to_be_woken() {
         let feed = Arc::<Feed>::default();
         feed.publish(event(1));
         let mut watcher = feed.watch();
@@ -251,76 +250,76 @@ mod tests {
             feed.publish(event(term)); // more than are taken at once
         }
         for term in 2..200 {
-            assert_eq!(look(&mut watcher), has(event(term)));
+            assert_eq!(poll_once(&mut watcher), ready_with(event(term)));
         }
-        assert_eq!(look(&mut watcher), Poll::Pending);
+        assert_eq!(poll_once(&mut watcher), Poll::Pending);
         feed.publish(event(200));
-        assert_eq!(look(&mut watcher), Poll::Pending, "its turn has not come");
-        assert_eq!(wake_lot(&feed), 1);
-        assert_eq!(look(&mut watcher), has(event(200)));
+        assert_eq!(poll_once(&mut watcher), Poll::Pending, "its turn has not come");
+        assert_eq!(wake_batch(&feed), 1);
+        assert_eq!(poll_once(&mut watcher), ready_with(event(200)));
     }
 
     #[test]
-    fn those_who_waited_longest_are_woken_first_and_nobody_for_nothing() {
+    fn watchers_are_woken_in_waiting_order_and_only_for_new_events() {
         let feed = Arc::<Feed>::default();
         let mut watchers: Vec<Watcher> = (0..=LOT).map(|_| feed.watch()).collect();
         for watcher in &mut watchers {
-            assert_eq!(look(watcher), Poll::Pending);
+            assert_eq!(poll_once(watcher), Poll::Pending);
         }
-        assert_eq!(wake_lot(&feed), 0, "nothing has happened");
+        assert_eq!(wake_batch(&feed), 0, "nothing has happened");
         feed.publish(event(1));
-        assert_eq!(wake_lot(&feed), LOT);
+        assert_eq!(wake_batch(&feed), LOT);
         let (last, batch) = watchers.split_last_mut().expect("there are some");
         for watcher in &mut *batch {
-            assert_eq!(look(watcher), has(event(1)));
-            assert_eq!(look(watcher), Poll::Pending);
+            assert_eq!(poll_once(watcher), ready_with(event(1)));
+            assert_eq!(poll_once(watcher), Poll::Pending);
         }
         feed.publish(event(2));
-        assert_eq!(wake_lot(&feed), LOT);
+        assert_eq!(wake_batch(&feed), LOT);
         assert_eq!(
-            look(last),
-            has(event(1)),
+            poll_once(last),
+            ready_with(event(1)),
             "it came before the second turn of others"
         );
-        assert_eq!(look(last), has(event(2)));
+        assert_eq!(poll_once(last), ready_with(event(2)));
         assert_eq!(
-            look(&mut batch[LOT - 1]),
+            poll_once(&mut batch[LOT - 1]),
             Poll::Pending,
             "the next lot has it"
         );
-        assert_eq!(wake_lot(&feed), 1);
-        assert_eq!(look(&mut batch[LOT - 1]), has(event(2)));
-        assert_eq!(wake_lot(&feed), 0, "all are told");
+        assert_eq!(wake_batch(&feed), 1);
+        assert_eq!(poll_once(&mut batch[LOT - 1]), ready_with(event(2)));
+        assert_eq!(wake_batch(&feed), 0, "all are told");
     }
 
     #[test]
-    fn who_leaves_keeps_no_place() {
+    fn a_dropped_watcher_leaves_the_wait_queue() {
         let feed = Arc::<Feed>::default();
         let mut watcher = feed.watch();
-        assert_eq!(look(&mut watcher), Poll::Pending);
+        assert_eq!(poll_once(&mut watcher), Poll::Pending);
         assert_eq!(feed.ring.lock().waiting.len(), 1);
         drop(watcher);
         assert_eq!(feed.ring.lock().waiting.len(), 0);
     }
 
     #[test]
-    fn a_watcher_behind_the_ring_learns_how_much_it_lost_and_ends() {
+    fn a_lagging_watcher_gets_the_number_of_lost_events_and_ends() {
         let feed = Arc::<Feed>::default();
         let mut watcher = feed.watch();
         for term in 0..RING_EVENTS as u64 + 5 {
             feed.publish(event(term));
         }
-        assert_eq!(look(&mut watcher), Poll::Ready(Some(Err(Lost(5)))));
-        assert_eq!(look(&mut watcher), Poll::Ready(None));
+        assert_eq!(poll_once(&mut watcher), Poll::Ready(Some(Err(Lost(5)))));
+        assert_eq!(poll_once(&mut watcher), Poll::Ready(None));
         let mut watcher = feed.watch();
-        assert_eq!(look(&mut watcher), Poll::Pending, "a new one begins anew");
+        assert_eq!(poll_once(&mut watcher), Poll::Pending, "a new one begins anew");
         feed.publish(event(7));
-        assert_eq!(wake_lot(&feed), 1);
-        assert_eq!(look(&mut watcher), has(event(7)));
+        assert_eq!(wake_batch(&feed), 1);
+        assert_eq!(poll_once(&mut watcher), ready_with(event(7)));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn all_watchers_are_woken_also_while_more_happens() {
+    async fn all_watchers_get_all_events_during_concurrent_publishing() {
         const EVENTS: u16 = 500;
         let feed = Arc::<Feed>::default();
         let mut waking = JoinSet::new();

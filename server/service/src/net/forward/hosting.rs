@@ -1,8 +1,8 @@
 //! The receiving end of a forwarded call: verifies the client's identity, and declines calls that the local replica cannot serve.
 //!
-//! Calls arrive on a tunnel, an HTTP/2 connection from a peer. A replica's [`Fitness`] says how well it can serve. In the first
-//! [`Round`], only a fit replica accepts a call. If all members decline, the peer offers the call again as a last resort. The
-//! directory is the Raft group that holds the cluster's metadata.
+//! A node that cannot serve a client's call forwards it to a member of the group, over an HTTP/2 connection called a *tunnel*.
+//! The node offers the call in up to two rounds. In the first, only a healthy replica ([`Fitness::Fit`]) accepts it. If all members
+//! decline, the node offers the call again as a last resort, and a less healthy replica may accept it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the call must be watched with [`Self::abandoned`].
+    /// Returns the call's group if the caller must run [`Self::abandoned`] beside the call, to end it if the replica stalls.
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
@@ -82,7 +82,8 @@ impl Forwarder {
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        // A tunnel connects to any node with the expected id, even to one that was wiped and has unrelated groups.
+        // A tunnel connects to any node with the expected id, even to one that was wiped and has unrelated groups. The id of the
+        // directory (the cluster's metadata group) detects that.
         let own_directory_id = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
         if request
             .headers()
@@ -93,6 +94,8 @@ impl Forwarder {
                 "this node belongs to another directory, or to none",
             ));
         }
+        // A call is `forwardable` if every member gives the same response. Other client calls are forwarded only in a
+        // cluster with a directory.
         let is_page = is_group_page(request.uri().path());
         let is_routed = method.is_etcd_api() || method.role().is_some() || is_page;
         if !(method.is_forwardable() || (is_routed && self.agent.is_enrolled())) {
@@ -107,17 +110,19 @@ impl Forwarder {
         if let Some(name) = authority.map(str::to_owned) {
             request.extensions_mut().insert(Authority(name));
         }
+        // A call that names no group does not depend on any replica.
         if !method.is_etcd_api() && !request.headers().contains_key(GROUP_METADATA) {
             return Ok(None);
         }
         let group = with_metadata(request, |metadata, extensions| {
             if is_page {
-                // A client with any role may request the pages of any group.
+                // A client with any role may request the HTTP pages of any group. `meant_by` resolves the group by that rule.
                 gate.meant_by(metadata, extensions)
             } else {
                 gate.group_of(metadata, extensions)
             }
         })?;
+        // The client has connected to the group's dedicated port on the forwarding node.
         if request.headers().contains_key(OWN_PORT) {
             request.extensions_mut().insert(PortGroup(group));
         }
@@ -140,7 +145,7 @@ impl Forwarder {
         if !takes(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // A lock or an election may wait for a long time, so it is ended like a stream, and not by `abandoned`.
+        // A lock or election call (a `Recipe`) may rightly wait for a long time, so `abandoned` does not apply to it.
         Ok(
             (round == Round::First && method.is_forwardable() && method.kind != Kind::Recipe)
                 .then_some(group),
@@ -161,7 +166,7 @@ impl Forwarder {
         }
     }
 
-    /// Completes with an error when an open forwarded call should go to another member.
+    /// Completes with an error when the local replica should give up a forwarded call that is still running.
     ///
     /// A read is declined, so that the peer retries it. An abandoned write has an unknown outcome, so a write ends only when the
     /// group continues without this replica.
@@ -260,6 +265,8 @@ impl Forwarder {
 
 /// Returns the status that declines a forwarded call, with headers that give the peer the replica's fitness.
 pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
+    // The flags add up: `LAST_RESORT` offers to serve in the second round, `SICK` marks a full or hanging disk, and `LEADS` marks
+    // the leader.
     let last_resort_only = || with_flag(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {
         Fitness::Fit | Fitness::Waiting => last_resort_only(),
