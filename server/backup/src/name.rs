@@ -1,7 +1,7 @@
-//! The names of backup objects. They are relative to the cluster's folder, which is named after its directory id.
+//! The names of the objects in a backup bucket. They are relative to the cluster's folder.
 //!
-//! The directory is the cluster's metadata group, and its records describe all groups and nodes. Their generation rises with each
-//! recovery of the directory.
+//! The bucket holds the records of the directory (the cluster's metadata group), the data of each group, and a heartbeat of each
+//! node. A group's data consists of full copies (bases) and incremental uploads (slices).
 //!
 //! ```text
 //! records/GENERATION-REVISION-TERM-TIME
@@ -11,7 +11,8 @@
 //! ```
 //! The numbers in the last path segment have 20 digits, so names sort numerically. Readers ignore any other name.
 //!
-//! The upper half of the records' 32-bit `GENERATION` holds their timeline. Every release therefore sorts a later timeline last.
+//! The directory's generation rises with each recovery of the directory. `GENERATION` holds it in its lower 16 bits, and the
+//! records' timeline ([`RecordsName::timeline`]) in its upper 16 bits. Every release therefore sorts a later timeline last.
 
 use std::fmt::{self, Display};
 
@@ -65,7 +66,7 @@ pub enum Kind {
     Base,
 }
 
-/// The name of a base or a slice. Names sort in the order of the tenant's history.
+/// The name of a base or a slice. Names sort in the order of the group's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
     pub timeline: Timeline,
@@ -74,7 +75,7 @@ pub struct Piece {
     pub kind: Kind,
     /// The writer's time, just after it read the content.
     pub time: Time,
-    /// The revision that a slice follows, or at which a base is compacted.
+    /// For a slice, the revision after which its changes begin. For a base, the revision at which it is compacted.
     pub from: i64,
 }
 
@@ -114,6 +115,7 @@ impl Name for Piece {
             time: Time(time),
             from: from.try_into().ok()?,
         };
+        // The revision must be positive and at least `from`. Only the canonical spelling of a name is accepted.
         ((piece.from.max(1)..i64::MAX).contains(&piece.revision) && piece.to_string() == text)
             .then_some(piece)
     }
@@ -136,10 +138,10 @@ impl Display for Piece {
     }
 }
 
-/// The generation and revision of the records, and the term of the directory's leader.
+/// The version of the directory's records: `((generation, revision), term of the directory's leader)`.
 pub type RecordsPosition = ((u32, u64), u64);
 
-/// The number of bits for the generation. The range of directory group ids allows fewer generations than these bits hold.
+/// The number of bits for the generation. They suffice, because the range of directory group ids limits the generations.
 const GENERATION_BITS: u32 = 16;
 
 /// The name of an object with all records of the directory.

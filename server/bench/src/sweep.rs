@@ -16,7 +16,7 @@ use crate::args::AppendBenchArgs;
 pub(super) struct Sweep {
     /// The reports, sorted by the number of groups and then by the number of threads.
     pub(super) cells: Vec<AppendReport>,
-    /// The appends per second of a plain file, by the number of threads. It is empty with `--no-raw`.
+    /// The baseline: the appends per second of a plain ("raw") file, by the number of threads. It is empty with `--no-raw`.
     pub(super) raw: BTreeMap<u32, f64>,
 }
 
@@ -34,7 +34,7 @@ impl Sweep {
     }
 }
 
-/// Returns the combinations of groups and threads to measure.
+/// Returns the combinations to measure, as `(groups, writer threads)`.
 ///
 /// Each group belongs to one thread, so a combination is skipped if it has fewer than `--depth` groups for each thread.
 pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {

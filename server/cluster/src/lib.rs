@@ -3,16 +3,16 @@
 //! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Operators send it
 //! requests ("orders"), and nodes send it reports.
 //!
-//! This crate is internal to the `multiraft` program. Its released items keep working, and new ones are hidden.
+//! This crate is internal to the `multiraft` program. Its released items stay compatible, and new items are `#[doc(hidden)]`.
 //!
 //! ```text
 //! orders, reports ─▶ Directory (at the leader) ─▶ Change ─▶ the directory's log ─▶ the Catalog of every node
 //! ```
-//! A [`Catalog`] is always the directory as it was at some revision, so any node can bring any other one up to date. Requests
-//! of tenants read the local catalog only.
+//! A [`Catalog`] is a node's copy of the records. It always equals the directory at some revision, so any node can update an older
+//! copy. Client requests read only the local catalog.
 //!
-//! The planner decides which replicas move to which nodes. [`founding`] builds the first records of a directory, and [`adoption`]
-//! checks running nodes before they are enrolled.
+//! The directory's leader also plans which replicas move to which nodes. [`founding`] builds the first records of a directory.
+//! [`adoption`] checks running nodes before they are added to a directory.
 
 #![forbid(unsafe_code)]
 

@@ -2,8 +2,7 @@
 //!
 //! `group restore` and `cluster restore` are also in this folder, because they read the same bucket.
 //!
-//! A point is a state of a group that can be restored, selected by revision or by time. A purged group is a deleted group whose
-//! data the nodes have erased.
+//! A point is a state of a group that can be restored, selected by revision or by time.
 
 mod args;
 mod bucket_commands;
@@ -46,13 +45,14 @@ pub(crate) enum BackupSubcommand {
     Verify(VerifyArgs),
     /// Write a group's backup at a time or a revision as an etcd snapshot file.
     Export(ExportPointArgs),
+    // A purged group is a deleted group whose data the nodes have erased.
     /// Erase the backups of a purged group at once.
     Forget(ForgetArgs),
 }
 
 impl BackupSubcommand {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the work.
+        // A closed output pipe normally exits with 0. `Failure::loud` makes it a failure, because it may have interrupted the work.
         match self {
             Self::Keygen { file } => bucket_commands::keygen(&file),
             Self::Now(args) => now::now(args).await.map_err(Failure::loud),

@@ -11,7 +11,7 @@ const SECURITY_WORDS: [&str; 4] = ["allow", "auth", "crl", "trust"];
 
 /// Returns the file's settings as flag names and values, where a later pair overrides an earlier one.
 ///
-/// A field of a section that has no corresponding flag is named `SECTION.FIELD`.
+/// A nested field without a corresponding flag is returned as `SECTION.FIELD`.
 pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     let text = std::fs::read(path).and_then(|bytes| decode_text(&bytes));
     let fields = yaml::parse(&text.map_err(|error| error.to_string())?)?;
@@ -65,10 +65,11 @@ fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
     all.filter(|(_, value)| !matches!(value, Value::Null))
 }
 
-/// Converts a field into a flag's name and value. A value that is not text is an error only for a flag that has an effect.
+/// Converts a field into a flag's name and value. A mapping as the value is an error only for an etcd flag that is not ignored.
 fn flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
-        None if table::is_serve_flag(&name) => Ok((name, String::new())), // etcd ignores the field
+        // A flag of `multiraft serve` is unknown to etcd, so a valid etcd file may have any value under its name.
+        None if table::is_serve_flag(&name) => Ok((name, String::new())),
         None if table::is_handled(table::canonical(&name)) => {
             Err(format!("{name}: write text, a number or a list"))
         }
@@ -92,8 +93,8 @@ fn tls_flag(side: &str, field: &str) -> Option<String> {
 
 /// Whether an unknown field looks like a misspelt attempt to enable a security check.
 ///
-/// A field that has the name of a command-line flag is tolerated, because etcd's own sample file had `peer-client-cert-auth`, which
-/// no etcd release reads.
+/// A field that has the name of a command-line flag is tolerated. For example, etcd's own sample file had the field
+/// `peer-client-cert-auth`, although no etcd release reads it.
 fn is_misspelt_check(field: &str, value: &Value) -> bool {
     let is_off = value
         .text()

@@ -1,7 +1,6 @@
 //! Recovers a directory that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
 //!
-//! The directory is the Raft group that stores the records of a cluster's nodes and groups. Its generation rises with each
-//! recovery. `survey` is the cluster's state at the time of the connection, in which a leader of 0 means none.
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups.
 
 use std::collections::BTreeSet;
 
@@ -17,15 +16,16 @@ use crate::Error;
 pub struct RecoveryPlan {
     /// The nodes that have to respond.
     pub survivors: Vec<u32>,
-    /// The nodes that will be retired.
+    /// The nodes that will be retired, which removes them from the cluster permanently.
     pub lost: Vec<u32>,
-    /// A checksum of the plan, and of the directory's identity.
+    /// The code that confirms this plan. It is a checksum of the plan and of the directory's identity.
     pub code: String,
 }
 
 impl Directory {
     /// Returns the plan for a recovery without the `lost` nodes. This changes nothing.
     pub fn plan_recovery(&self, lost: &BTreeSet<u32>) -> Result<RecoveryPlan, Error> {
+        // `survey` is the cluster's state when this client connected. A leader of 0 means none.
         if self.survey.leader != 0 {
             return Err(self.refused(format!(
                 "node {} leads the directory, so nothing is to be recovered: use `multiraft node retire` for nodes that are lost",
@@ -41,6 +41,7 @@ impl Directory {
         let unretired = self.peers().into_iter().map(|peer| peer.node_id);
         let survivors: Vec<u32> = unretired.filter(|node| !lost.contains(node)).collect();
         let cluster = self.survey.cluster.unwrap_or_default();
+        // The generation rises with each recovery, so a code is valid for one recovery only.
         let plan_inputs = format!(
             "{} {} {survivors:?} {lost:?}",
             cluster.directory_id, cluster.generation

@@ -1,13 +1,13 @@
 //! `import --follow`: replicates a live etcd into a group, revision by revision, until the etcd's clients switch to the group.
 //!
 //! ```text
-//! etcd ─ watch of all keys ─▶ revision 8, 9, … ─ one request each, whose response must have that revision ─▶ group
-//!        leases ◀─ compared periodically: granted and revoked in the group as in the etcd, and kept alive ─▶
+//! changes: a watch of all keys in the etcd ─▶ one request to the group for each revision
+//! leases:  compared periodically ─▶ granted, revoked and kept alive in the group
 //! ```
 //! Invariants:
 //! - The group's newest revision equals the etcd revision that [`Follower`] has last replayed. Any other revision in a response
 //!   means that another client writes to the group, and the replication stops.
-//! - No request takes effect twice, whatever fails. [`replay`] explains how.
+//! - No request takes effect twice, even if it is retried. [`replay`] explains how.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ const FINAL_IDLE_TIME: Duration = Duration::from_secs(1);
 /// The destination group, and how to connect and log in to it.
 #[derive(Clone)]
 pub struct Target {
-    /// The group by its id, which cannot change.
+    /// The group, selected by its id, because its name could change.
     pub group: GroupRef,
     pub options: Options,
     /// The name and password of a user. The group has the same users as the etcd.
@@ -157,8 +157,8 @@ impl Follower {
     async fn final_catch_up(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         let mut is_source_idle = false;
-        // The time at which the group first caught up, or caught up again after the last warning.
-        let mut reached: Option<Instant> = None;
+        // The time at which the group first caught up. Each warning resets it.
+        let mut caught_up_at: Option<Instant> = None;
         loop {
             let last = self.newest_in_source().await?;
             self.newest = self.newest.max(last);
@@ -169,8 +169,8 @@ impl Follower {
             is_source_idle = self.group_revision == last;
             if is_source_idle {
                 tokio::time::sleep(FINAL_IDLE_TIME).await;
-            } else if reached
-                .take_if(|reached| reached.elapsed() >= WARN_PERIOD)
+            } else if caught_up_at
+                .take_if(|at| at.elapsed() >= WARN_PERIOD)
                 .is_some()
             {
                 self.target
@@ -189,7 +189,7 @@ impl Follower {
                     }
                 }
             }
-            reached.get_or_insert_with(Instant::now);
+            caught_up_at.get_or_insert_with(Instant::now);
         }
         self.finish_leases().await?;
         let reached = self.revision().await?;
@@ -278,6 +278,7 @@ impl Follower {
 
     /// Replays the events of one revision, so that the group reaches the same revision.
     async fn replay(&mut self, revision: i64, events: &[Event]) -> Result<(), Error> {
+        // A lease must exist in the group before a key is attached to it. The id 0 means no lease.
         for id in events
             .iter()
             .filter_map(|event| Some(event.kv.as_ref()?.lease))
@@ -382,6 +383,7 @@ impl Follower {
             if reached == revision {
                 return Ok(());
             }
+            // At the preceding revision, the request has not taken effect and is sent again.
             if reached != revision - 1 {
                 return Err(self.foreign_write_error(reached, revision));
             }
@@ -394,6 +396,7 @@ impl Follower {
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
+    /// Returns the error for an unexpected revision, which shows that another client writes to the group.
     fn foreign_write_error(&self, reached: i64, revision: i64) -> Error {
         self.refuse(&format!(
             "it is at revision {reached} and not at {revision}: somebody else writes to it. It is no copy any more; \
@@ -401,6 +404,7 @@ impl Follower {
         ))
     }
 
+    /// Returns the error for a final catch-up that ends early.
     fn incomplete(&self, why: &str) -> Error {
         self.refuse(&format!(
             "it has all up to revision {}, but {why}",

@@ -1,10 +1,8 @@
-//! The rules for seats. A seat is a machine's fixed number, under which each new disk gets a new node id.
+//! The rules for seats. A seat is a machine's fixed number, which survives the loss of its disk.
 //!
-//! The rules decide when a blank seat (one with an empty disk) may create a cluster, and when the cluster has repaired the loss
-//! of a seat's disk.
-//!
-//! A candidate is a blank seat that the operator has asked to create (found) the cluster. The directory is the cluster's metadata
-//! group, and the catalog is a node's copy of its records.
+//! Each new disk of a seat gets a new node id, so the other nodes never mistake it for the old disk. A seat with an empty disk is
+//! *blank*. [`founding`] decides whether a blank seat may create a new cluster. [`check_healed`] checks whether the cluster has
+//! replaced the replicas on a seat's lost disk.
 
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
@@ -27,16 +25,17 @@ pub fn share_seat(one: &NodeRecord, other: &NodeRecord) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Waiting {
     pub seat: u32,
-    /// Whether the seat was asked to create the cluster. A seat sets this flag before it queries the other seats.
+    /// Whether the operator has asked the seat to create the cluster. This is unrelated to a Raft election. A seat sets this flag
+    /// before it queries the other seats.
     pub is_candidate: bool,
 }
 
-/// A candidate's next step. Each index refers to the list of addresses.
+/// The next step of a candidate, which is a seat that was asked to create the cluster. Each index refers to the list of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
-    /// Create the cluster. The index is that of the candidate's own address.
+    /// Create ("found") the cluster. The index is that of the candidate's own address.
     Found(usize),
-    /// Query again, because the node at this address may have a directory, or may create one.
+    /// Query again, because the node at this address may belong to a cluster, or may create one.
     Await(usize),
     /// Drop the request in favour of a candidate with a lower seat number.
     Yield,
@@ -75,18 +74,18 @@ pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Foun
 /// The reason why the other nodes cannot rely on a seat yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unhealed {
-    /// The seat's copy of the directory lacks the records of the groups.
+    /// The node has not yet received the group records from the directory, the cluster's metadata group.
     Unenrolled,
-    /// This former id of the seat is a voter.
+    /// This node id of an earlier disk of the seat is still a voter.
     FormerVoter(u32),
-    /// This later id of the seat is a voter, and the seat runs on an earlier disk.
+    /// This node id of a later disk of the seat is a voter, so the node runs on an outdated disk.
     LaterVoter(u32),
     /// This group lacks a voter.
     MissingVoter(u32),
 }
 
-/// Fails while a managed group (one whose members the planner chooses) has less redundancy because this node's seat has lost a
-/// disk.
+/// Fails while a group has less redundancy because this node's seat has lost a disk. `catalog` is the node's copy of the
+/// cluster's records. Pinned groups are ignored, because the operator manages their members.
 pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     if catalog
         .cluster()

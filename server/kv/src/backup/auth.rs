@@ -1,14 +1,15 @@
-//! Converts users, roles and the authentication switch between etcd's buckets and rows of `settings`.
+//! Converts a group's users, roles and authentication switch to and from the bbolt buckets of an etcd snapshot.
 //!
 //! ```text
+//! bucket     key           value
 //! auth       authEnabled   0 or 1
 //!            authRevision  u64 big endian
-//! authUsers  its name      authpb.User, with the hash of the password
-//! authRoles  its name      authpb.Role
+//! authUsers  user name     authpb.User, with the hash of the password
+//! authRoles  role name     authpb.Role
 //! ```
 //! The key that signs tokens is not in a backup, so the users of a restored group must log in again.
 //!
-//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options.
+//! A group stores this data among its *settings*, which are the rows for everything but its keys.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek};
@@ -21,9 +22,9 @@ use crate::auth::{AuthRow, TokenKey};
 use crate::bolt::{Buckets, Database};
 use crate::rows::Setting;
 
-const RULES: &str = "auth";
-const USERS: &str = "authUsers";
-const ROLES: &str = "authRoles";
+const AUTH_BUCKET: &str = "auth";
+const USERS_BUCKET: &str = "authUsers";
+const ROLES_BUCKET: &str = "authRoles";
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
 
@@ -38,23 +39,24 @@ pub(super) fn save(
             continue;
         };
         match row {
+            // The key for signing tokens exists only while authentication is enabled.
             AuthRow::Rules { revision, key } => state = Some((revision, key.is_some())),
             AuthRow::User { account, .. } => users.push(account),
             AuthRow::Role(role) => roles.push(role),
         }
     }
-    file.add(RULES, |rows| {
+    file.add(AUTH_BUCKET, |rows| {
         let Some((revision, is_enabled)) = state else {
             return Ok(());
         };
         rows.put(ENABLED, &[u8::from(is_enabled)])?;
         rows.put(REVISION, &revision.to_be_bytes())
     })?;
-    file.add(USERS, |rows| {
+    file.add(USERS_BUCKET, |rows| {
         let mut users = users.iter();
         users.try_for_each(|user| rows.put(&user.name, &user.encode_to_vec()))
     })?;
-    file.add(ROLES, |rows| {
+    file.add(ROLES_BUCKET, |rows| {
         let mut roles = roles.iter();
         roles.try_for_each(|role| rows.put(&role.name, &role.encode_to_vec()))
     })
@@ -68,7 +70,7 @@ pub(super) fn restore<F: Read + Seek>(
 ) -> io::Result<()> {
     let damaged = || invalid("a user or role is damaged");
     let mut rows = Vec::new();
-    if let Some(mut rules) = file.bucket(RULES)? {
+    if let Some(mut rules) = file.bucket(AUTH_BUCKET)? {
         let (mut is_enabled, mut revision) = (false, 1);
         while let Some((key, value)) = rules.next()? {
             match key {
@@ -85,22 +87,23 @@ pub(super) fn restore<F: Read + Seek>(
             rows.push(AuthRow::Rules { revision, key });
         }
     }
-    if let Some(mut users) = file.bucket(USERS)? {
+    if let Some(mut users) = file.bucket(USERS_BUCKET)? {
         while let Some((_, value)) = users.next()? {
             let account = User::decode(value).map_err(|_| damaged())?;
             rows.push(AuthRow::User {
                 account,
-                password_revision: 0,
+                password_revision: 0, // etcd does not record when a password was set
             });
         }
     }
-    if let Some(mut roles) = file.bucket(ROLES)? {
+    if let Some(mut roles) = file.bucket(ROLES_BUCKET)? {
         while let Some((_, value)) = roles.next()? {
             rows.push(AuthRow::Role(Role::decode(value).map_err(|_| damaged())?));
         }
     }
     for row in rows {
         let (key, value) = (row.key(), row.encode());
+        // Reject a row that the group could not read back unchanged.
         if Setting::decode(&key, &value) != Some(Setting::Auth(row)) {
             return Err(damaged());
         }

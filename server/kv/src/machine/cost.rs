@@ -1,9 +1,10 @@
-//! Estimates the cost of applying a request, as far as the request's own size does not show it.
+//! Estimates the cost of applying a request, for requests whose cost depends on the group's state.
 //!
 //! A request of a few bytes can visit millions of keys, copy large values, or rebuild the permissions of thousands of users. Every
 //! replica does that work, while the other groups that share its thread wait. The work is therefore counted before the request is
 //! proposed, so that it can be refused or charged to the rate limit. The apply stage never refuses a request because of its cost.
-//! The unit is a visit of one key (`Work::looks`), and a request's *reach* is the set of keys, leases and users that it touches.
+//!
+//! The unit of work is a visit of one key (`Work::looks`). A request's *reach* is the keys, leases and users that it touches.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ use crate::span::Span;
 use crate::txn::compares_value;
 use crate::work::Work;
 
-/// The maximum number of key visits by the ranges of one transaction. A group with more keys allows one visit per key. Tests use
-/// a small limit.
+/// The maximum number of key visits by the ranges of one transaction. In a group with more keys, the maximum is its number of
+/// keys. Tests use a small limit.
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// The cost of fetching one value from the disk, in key visits.
 const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
@@ -39,7 +40,7 @@ const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one.
 const MAX_UNCOUNTED_READS: usize = 1;
-/// For keys of at most this length, the limit on their number also bounds their bytes.
+/// Keys of at most this length reach `MAX_DELETED_KEYS` before they can exceed `MAX_DELETED_BYTES`.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// The number of copies of a deleted key's name that are in memory until the deletion is stored.
 const KEY_COPIES: u64 = 3;
@@ -62,7 +63,7 @@ pub struct Reach {
 struct Range {
     key: Bytes,
     end: Bytes,
-    /// The revision that is read.
+    /// The revision that is read. `i64::MAX` means the newest one.
     at: i64,
     usage: KeyUse,
 }
@@ -70,10 +71,10 @@ struct Range {
 /// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The index suffices, except for up to this many values that the response returns. Responses have their own size limit.
+    /// The keys are read from the index, and up to this many values are returned. Responses have their own size limit.
     Return(u64),
-    /// The response returns the last `limit` keys. The count visits the keys in ascending order, so it assumes that each returned
-    /// value has the `largest` size seen so far. `all` is the total size seen so far, which caps that estimate.
+    /// The response returns the last `limit` keys. The count visits keys in ascending order, so it does not know which are the
+    /// last. It estimates `limit` times the `largest` value size so far, but at most `all`, the total size so far.
     ReturnLast { limit: u64, largest: u64, all: u64 },
     /// All values are fetched, whether or not they are returned. Each costs this many key visits.
     Fetch(u64),
@@ -105,11 +106,11 @@ impl KvMachine {
             | Request::Check(_)
             | Request::Alarm(_) => {}
         }
-        self.unless_cheap(id, reach)
+        self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that bypasses the log (is "consulted"). Only key visits count:
-    /// fetching its values blocks no other request, and its thread time is charged separately.
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log (see `consult`). Only key visits
+    /// count, because fetching its values blocks no other request, and its thread time is charged separately.
     pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
@@ -124,7 +125,8 @@ impl KvMachine {
     }
 
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
-    fn unless_cheap(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
+    fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
+        // In a small group, only long keys can fill a lease, so short keys need no check.
         if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.attached.retain(|(_, key)| is_long(key));
@@ -255,7 +257,7 @@ impl Reach {
         }
     }
 
-    /// Returns an upper bound for the bytes of previous values in the response, or `None` if the request does more than delete.
+    /// Returns the size limit for the previous values in a deletion's response, or `None` if the request does more than delete.
     #[doc(hidden)]
     pub fn most_previous_bytes(&self) -> Option<usize> {
         let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete(_));
@@ -321,6 +323,7 @@ struct Count {
     work: Work,
     /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
+    /// The limit for `work.looks`.
     max_visits: u64,
 }
 
@@ -354,6 +357,7 @@ impl Count {
                     largest,
                     all,
                 } => {
+                    // Replace the previous estimate with one that includes this key.
                     work.read_bytes -= limit.saturating_mul(*largest).min(*all);
                     (*largest, *all) = (bytes.max(*largest), *all + bytes);
                     work.read_bytes += limit.saturating_mul(*largest).min(*all);

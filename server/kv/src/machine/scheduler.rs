@@ -1,16 +1,13 @@
 //! The scheduler: a thread that decides which groups need background work, and queues them for two pools. It does no I/O itself.
 //!
-//! | Pool | Work | For a group that |
-//! |---|---|---|
-//! | `flushes` | a checkpoint, then perhaps unloading | holds the most unstored bytes, has an urgent edit, or is idle |
-//! | `gc_jobs` | sweeping, merging, reclaiming space | was compacted, or has garbage or unmerged tables in its files |
+//! The `flushes` pool writes checkpoints. A checkpoint copies a group's in-memory changes ("edits") to the on-disk store. Until
+//! then, these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit, or
+//! is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
 //!
-//! Locks are taken in this order: a slot's `checkpoint_lock`, its `memory`, its `deferred` entries.
+//! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* the obsolete changes out of the group's index. It also
+//! merges the group's tables on disk, and reclaims their space.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
-//! in-memory map from keys to revisions, which is loaded on demand. A *slot* holds one group's in-memory state and its locks. A
-//! *sweep* removes the changes that a compaction has made obsolete from the index of keys. An *edit* is a change of a group's state
-//! that must be stored before its index is unloaded.
+//! A `Slot` holds one group's in-memory state. Its locks are taken in this order: `checkpoint_lock`, `memory`, `deferred`.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -128,6 +125,7 @@ impl Inner {
             if now >= last_aging + AGING_PERIOD {
                 last_aging = now;
                 for (_, slot) in &slots {
+                    // Free the older part of the history reads and previous values that are cached for watchers.
                     slot.scans.age();
                     if try_check(slot, |group| group.recent.needs_aging()) {
                         slot.edit(|group| group.recent.age());
@@ -194,8 +192,9 @@ impl Inner {
         }
     }
 
-    /// Queues the checkpoints of urgent edits, which affect access to a group, and all garbage collection that is needed.
+    /// Queues garbage collection where it is needed, and checkpoints for urgent edits, which affect access to a group.
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
+        // The trash holds the store's deleted files until they are removed from the disk.
         if self.store.has_trash() {
             self.scheduler.gc_jobs.add_unless_running(GroupId(0)); // any group's job empties the trash
         }
@@ -207,6 +206,7 @@ impl Inner {
                 self.scheduler.flushes.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
+            // `dropped` holds the swept changes whose rows the store has not deleted yet.
             if try_check(slot, |group| {
                 group.needs_sweep_step() || !group.dropped.is_empty()
             }) || self.store.needs_gc(*id, is_loaded)
@@ -228,7 +228,7 @@ impl Inner {
         });
     }
 
-    /// Writes a checkpoint, unless the group could be unloaded without one.
+    /// Writes a checkpoint if the group has edits that must be stored before it is unloaded.
     pub(super) fn store_edits(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         if slot.edit(|group| group.unstored.has_edits()) == Some(true) {
             self.checkpoint(id)?;
@@ -268,6 +268,7 @@ impl Inner {
         self.cached.bytes() > self.value_limit() / 8 * 9
     }
 
+    /// Returns the memory limit for cached values, which grows with recent cache misses.
     pub(super) fn value_limit(&self) -> usize {
         (self.budget).value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
     }
@@ -290,7 +291,7 @@ impl Inner {
                 break;
             };
             drop(slots);
-            // A group with many keys takes several steps.
+            // The cursor advances only when `Group::evict` has finished a pass over the group's keys, which may take several steps.
             if self.with_loaded(id, Group::evict).unwrap_or(true) {
                 *eviction_cursor = Some(id);
             }
@@ -298,7 +299,7 @@ impl Inner {
     }
 }
 
-/// Evaluates a predicate on a group. Returns false if the group is being loaded or stays locked, and leaves it to the next round.
+/// Evaluates a predicate on a group. Returns false if the group is being loaded or stays locked. The next round tries again.
 fn try_check(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)

@@ -16,7 +16,7 @@ use crate::store::PIECE_BYTES;
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The pause after each read, which limits the rate. A read has at most [`PIECE_BYTES`], and a smaller one gets the same pause.
 const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
-/// The delay before the first pass, which leaves the disk to the node's startup.
+/// The delay before the first pass, so that scrubbing does not compete with the node's startup for the disk.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 
 /// The state that the scrubber's thread shares with the machine.
@@ -59,7 +59,7 @@ impl Scrubber {
 }
 
 impl KvMachine {
-    /// Starts scrubbing. `interval` is the minimum time between the starts of two passes. Only the first call counts.
+    /// Starts scrubbing. `interval` is the minimum time between the starts of two passes. Later calls have no effect.
     #[doc(hidden)]
     pub fn begin_scrub(&self, interval: Duration) {
         self.inner

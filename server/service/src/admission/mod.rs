@@ -83,15 +83,15 @@ use crate::telemetry::process;
 
 /// Upper bound for the concurrent handshakes of one port.
 const MAX_HANDSHAKES: usize = 4096;
-/// The node's memory per stream, for the default stream limit. An idle stream uses about 8 KiB, so all streams use a sixteenth.
+/// The default limit allows one stream for this much of the node's memory. Idle streams of about 8 KiB then use a sixteenth of it.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
-/// Audited calls that a group's own clients may make in one period. A flood would push other entries out of the audit log.
+/// Audit-logged calls that a group's clients may make in one period. A flood would push other entries out of the audit log.
 const MAX_AUDITED_CALLS: usize = 30;
 /// Threads that may look up the sender of a write, for one group.
 const MAX_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group that may be admitted and not yet applied.
 pub(crate) const MAX_EXPENSIVE_WRITES: usize = 8;
-/// Threads that may wait for the disk, for one [`Lane`] of a group. The node has several hundred.
+/// Threads that may wait for the disk, for one class of work ([`Lane`]) of a group. The node has several hundred such threads.
 pub(crate) const MAX_STORE_READS: usize = 4;
 /// Concurrent exports and imports of one group. The limit leaves capacity for other groups.
 pub(crate) const MAX_BACKUPS_PER_GROUP: usize = 2;
@@ -107,11 +107,11 @@ pub(crate) struct Admission {
     pub connections: Arc<ConnectionBudgets>,
     /// The call counters of each group.
     pub counts: CountsByGroup,
-    /// The recent audited calls of each group's own clients.
+    /// Limits the audit-logged calls of each group's clients.
     pub audited_calls: ConcurrencyLimit,
     /// The memory for responses that clients have not read.
     pub responses: ResponseBudget,
-    /// The rate limits of groups and addresses, and each group's memory for requests.
+    /// The rate limits of groups ("tenants") and addresses, and each group's memory for requests.
     pub tenants: Arc<Tenants>,
     /// The groups that must refuse new data for lack of memory.
     pub growth: Growth,
@@ -145,6 +145,7 @@ impl Admission {
         // The shares apply only if `limits` came from the same settings. A `groups::Gate` that is built without a node may have
         // other limits.
         if shares.clients == *limits {
+            // Large responses have a separate budget. Each also reserves `large_deposit` bytes in the main budget.
             responses.resize_large(shares.large_response, shares.large_deposit);
         }
         Arc::new(Self {
@@ -196,7 +197,7 @@ pub(crate) struct ConnectionSlots {
     anonymous: Arc<Budget<IpAddr>>,
 }
 
-/// A connection's slot, which is freed when it is dropped.
+/// A connection's reservations in the budgets `anonymous` and `all`. Dropping the slot frees them.
 pub(crate) type ConnectionSlot = [Reservation<IpAddr>; 2];
 
 impl ConnectionSlots {
@@ -219,6 +220,7 @@ impl ConnectionSlots {
     /// Reserves a slot for a connection that has finished its handshake.
     pub fn take(&self, from: IpAddr, is_anonymous: bool) -> Option<ConnectionSlot> {
         Some([
+            // A connection that is not anonymous reserves zero here.
             self.anonymous.take(from, is_anonymous.into())?,
             self.all.take(from, 1)?,
         ])

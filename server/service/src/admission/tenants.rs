@@ -1,10 +1,10 @@
 //! Admits the requests of each group (a tenant) under its rate limit and memory budget, and records their timing.
 //!
 //! ```text
-//! request ─▶ its group's lane ─▶ permit ─▶ the log, or a read ─▶ the permit is dropped ─▶ traces: rates, slow requests
-//!            waits while the group exceeds its rate
+//! request ─▶ wait while the group exceeds its rate ─▶ permit ─▶ write or read ─▶ the dropped permit records the timing
 //! ```
 //! Work is counted in request units ([`Cost`]). A group's rate is the lower of its configured rate and the [`fairness`] ceiling.
+//! That ceiling throttles the busiest groups while the node is saturated, to protect the smaller ones.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -67,7 +67,7 @@ pub struct Permit<'a> {
     pub timeline: Arc<Timeline>,
     has_failed: bool,
     _memory: Reservation<GroupId>,
-    /// Blocks the next request of a throttled lane until this one has ended.
+    /// In a throttled group, blocks the next request of the same `lane` until this one has ended.
     queue_guard: Option<OwnedMutexGuard<()>>,
 }
 
@@ -109,7 +109,7 @@ impl Tenants {
         );
     }
 
-    /// Returns the admission state of a group. The state is not stored for a group that does not exist.
+    /// Returns the admission state of a group. A group for which `exists` returns false gets a temporary state.
     pub fn of(&self, group: GroupId, exists: impl FnOnce() -> bool) -> Arc<Tenant> {
         if let Some(tenant) = self.groups.read().get(&group) {
             return Arc::clone(tenant);
@@ -221,6 +221,7 @@ impl Tenants {
                 .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_idle(now));
             let mut addresses = self.addresses.lock();
             addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_idle(now));
+            // The second value of `load` tells whether the address was throttled recently.
             let mut throttled = addresses.iter().filter(|(_, bucket)| bucket.load(now).1);
             if last_warning_at.is_none_or(|at| now - at > WARNING_PERIOD)
                 && let Some((from, _)) = throttled.next()
@@ -234,6 +235,7 @@ impl Tenants {
 }
 
 impl Permit<'_> {
+    /// Waits for the group's rate limit. A returned guard keeps the next waiting request queued until it is dropped.
     async fn wait(&self) -> Result<Option<OwnedMutexGuard<()>>, BackendError> {
         if !self.tenant.bucket.is_limited() {
             return Ok(None);
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_scan_that_was_let_in_waits_for_the_cost_of_the_one_before()
+    async fn an_admitted_scan_waits_until_the_previous_scan_is_paid_for()
     -> Result<(), BackendError> {
         let tenants = Tenants::new(1 << 20);
         let tenant = tenants.of(GroupId(1), || true);

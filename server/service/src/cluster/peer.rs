@@ -1,9 +1,9 @@
-//! The client and the server of the gRPC service `Peer`, by which enrolled nodes call each other.
+//! The client and the server of the gRPC service `Peer`, by which nodes talk to the directory, the cluster's metadata group.
 //!
-//! The calls run through tunnels on the Raft port. A call to this node itself is made directly.
+//! A node that the directory lists is *enrolled*. It sends periodic reports of its state to the directory's leader, and gets the
+//! changed records in return. It also submits *orders*, which are requests to change the records.
 //!
-//! A node is enrolled if the directory, the group that lists all nodes and groups, has a record of it. Such a node sends periodic
-//! reports and orders (requests for changes) to the directory's leader.
+//! The calls run through tunnels, which are HTTP/2 connections on the Raft port. A call to the local node needs no tunnel.
 
 use std::sync::Arc;
 
@@ -87,6 +87,7 @@ impl Peer for Agent {
         request: Request<ReportRequest>,
     ) -> Result<Response<ReportResponse>, Status> {
         let report = request.into_inner();
+        // `copy` identifies the version of the records that the sender has.
         let senders_copy = report.copy.unwrap_or_default();
         if self.cluster()?.directory_id != senders_copy.directory_id {
             return Err(Status::failed_precondition(
@@ -104,6 +105,7 @@ impl Peer for Agent {
             .and_then(|group| self.node.events.leader(group));
         let leader =
             leader_by_local_replica.or(records.current_leader().map(|contact| contact.leader));
+        // The response names the leader, and carries the records that the sender lacks.
         let response = follow::response(&records.read(), &senders_copy, leader, term);
         Ok(Response::new(response))
     }
@@ -128,6 +130,7 @@ impl Peer for Agent {
             .map(Response::new)
     }
 
+    /// Enrols this node, with records that list it.
     async fn notify(
         &self,
         request: Request<NotifyRequest>,

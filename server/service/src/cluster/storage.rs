@@ -1,11 +1,14 @@
-//! Stores the directory's records as keys of the directory's own Raft group.
+//! Stores the records of the directory, the cluster's metadata group, as keys of that group.
 //!
-//! ```text
-//! fence      written by each leader before it reads; all its writes are conditional on this key's revision
-//! cluster    node/0000000003    group/1000000007
-//! ```
+//! | Key | Value |
+//! |---|---|
+//! | `cluster` | The cluster's record |
+//! | `node/0000000003` | A node's record |
+//! | `group/1000000007` | A group's record |
+//! | `fence` | Empty |
 //!
-//! The directory is the group that holds a record of each node and each group.
+//! A new leader writes `fence` before it reads the records. Its later writes require that key's revision to be unchanged, so the
+//! writes of a deposed leader fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +62,7 @@ pub(super) struct Storage {
     group: GroupId,
     /// The revision at which this leader has written the key `fence`.
     fence: i64,
-    /// Keeps the group's index in memory. An entry for an unloaded group may have no outcome.
+    /// Keeps the group's key index in memory. Otherwise a proposal could be applied without returning its result.
     _pin: IndexPin,
 }
 

@@ -73,7 +73,7 @@ pub fn parse_group(text: &str) -> Result<GroupRef, String> {
         .map_err(|error: Status| error.message().to_owned())
 }
 
-/// Parses a value for one group, as in `orders=500`.
+/// Parses a `GROUP=VALUE` pair, such as `orders=500`.
 pub(super) fn parse_of_group<T: FromStr<Err: ToString>>(
     text: &str,
 ) -> Result<(GroupRef, T), String> {

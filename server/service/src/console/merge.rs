@@ -22,7 +22,7 @@ pub(super) const MAX_BUSIEST: usize = 8;
 pub(super) const MAX_EVENTS: usize = 60;
 pub(super) const MAX_SLOW: usize = 20;
 
-/// Encodes groups as runs of consecutive ids, with one digit for each state. The groups must be sorted by id.
+/// Encodes groups as `(first id, count)` runs of consecutive ids, and one digit for each state. The groups must be sorted by id.
 pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     let runs = groups.chunk_by(|(one, _), (next, _)| one.checked_add(1) == Some(*next));
     GroupMap {
@@ -59,7 +59,8 @@ pub fn durable_entries(series: &Series) -> &[f32] {
     }
 }
 
-/// Builds the overview. `full` has the names of the groups that have reached their quota.
+/// Builds the overview. `full` has the names of the groups that have reached their quota. `directory` is the state of the
+/// cluster's metadata group, if there is one.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
@@ -84,6 +85,7 @@ pub(super) fn overview(
     }
     let mut groups = groups(reports, &nodes);
     if let Some(directory) = directory {
+        // The directory's records cover what the reports miss, such as a group whose voters are all down.
         groups = directory.correct(groups, &nodes);
     }
     let name = |id| {
@@ -91,6 +93,7 @@ pub(super) fn overview(
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
+    // The conditions that stop a group's writes although it has a leader, such as etcd alarms and full disks.
     let obstacles = Obstacles::new(reports, &nodes);
     let mut problems =
         diagnosis::of_cluster(&nodes, &groups, full, &obstacles.alarmed, name, directory);
@@ -121,7 +124,7 @@ fn show_as_damaged(groups: &mut [(u32, Health)], affected: &BTreeSet<u32>) {
     }
 }
 
-/// Lists the conflicts, and shows their groups as damaged.
+/// Adds the conflicts to the overview's problems, and shows the affected groups as damaged.
 pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Conflict]) {
     if conflicts.is_empty() {
         return;
@@ -137,8 +140,8 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
     overview.groups = Some(pack(&groups));
 }
 
-/// Returns each group's health. A group has a leader if any replica knows one.
-/// If another replica knows none, it counts as cut off, and the group as degraded.
+/// Returns each group's health: the worst state among its running replicas that know a leader, or else `NoLeader`.
+/// An otherwise healthy group is degraded if one of its replicas knows no leader, because that replica is cut off.
 fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
     let mut replicas = Vec::new();
     for node in nodes {
@@ -227,7 +230,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_as_bad_as_its_worst_replica_and_has_a_leader_if_any_knows_one() {
+    fn a_group_has_the_health_of_its_worst_replica_that_knows_a_leader() {
+        // `silence` is the reason why a node does not respond. It is empty if the node responds.
         let report = |node_id, silence: &str, groups: &[_]| {
             let node = Some(Node {
                 node_id,
@@ -271,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_stands_above_the_warnings_that_it_causes() {
+    fn a_full_disk_is_listed_before_the_warnings_that_it_causes() {
         let report = Report {
             node: Some(Node {
                 node_id: 1,
@@ -286,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_node_counts_with_its_committed_entries() {
+    fn committed_entries_count_as_durable_for_a_node_of_an_older_release() {
         let nodes = [vec![8.0], vec![]].map(|durable_entries| Activity {
             series: Some(Series {
                 entries: vec![5.0],

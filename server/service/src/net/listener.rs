@@ -3,11 +3,14 @@
 //! ```text
 //! accepted ─▶ the address's rate limit ─▶ handshake: TLS, first bytes of HTTP ─▶ a slot, held until the connection ends
 //! ```
-//! Each step before the slot may take ten seconds. If too many handshakes are pending, the address with the most of them loses
-//! its oldest one. The slots are a budget that is shared by address, and a connection that gets no slot is closed.
+//! A slot is the permission to keep one connection open. The slots are divided among the client addresses, and a connection that
+//! gets no slot is closed.
 //!
-//! Each connection uses a file descriptor, and the log and the store must always be able to open files. Otherwise: 1. a client
-//! opens connections without end; 2. the log cannot create its next segment; 3. no group can write any more.
+//! Each step before the slot times out after ten seconds. If too many handshakes are pending, the oldest handshake of the address
+//! with the most of them is aborted.
+//!
+//! These limits keep file descriptors free for the log and the store. Otherwise: 1. a client keeps opening connections; 2. the log
+//! cannot create its next segment; 3. no group can write any more.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -46,9 +49,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// A port that yields the connections that have passed admission and their handshake.
 pub(crate) struct Listener {
     incoming: Bound,
-    /// The options of the address of `incoming`.
+    /// The options of the main listen address, `incoming`.
     pub options: ListenOptions,
-    /// The connections of additional listen addresses. They share all limits.
+    /// The handle by which additional listen addresses submit connections, and its receiver. All addresses share the limits.
     extra: (ExtraListeners, mpsc::Receiver<(Accepted, ListenOptions)>),
     certificates: Option<Certificates>,
     connection_rate: ConnectionRate,
@@ -78,7 +81,7 @@ pub(crate) struct Connection {
     meter: Option<FrameLimiter>,
     /// Splits bursts of HTTP/2 frames into batches.
     pace: Option<Pacer>,
-    /// Makes the `:authority` values of legacy clients valid.
+    /// Rewrites the invalid `:authority` headers that legacy clients send.
     escaper: Option<Escaper>,
     /// Whether the client's address opens connections faster than its rate limit allows.
     is_throttled: bool,
@@ -113,7 +116,8 @@ impl Connection {
         }
     }
 
-    /// Charges the received frames to `balance`, and delays reads while it is negative. Call this before the first read.
+    /// Enables the rate limit for received frames. Each frame is charged to `balance`, and reads wait while that is negative.
+    /// Call this before the first read.
     pub fn meter(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
@@ -127,7 +131,7 @@ impl Connection {
         ));
     }
 
-    /// Passes HTTP/2 frames on in batches, and escapes legacy authorities. Call this before the first read.
+    /// Enables the batching of HTTP/2 frames, and the rewriting of invalid `:authority` headers. Call this before the first read.
     pub fn pace(&mut self, batches: Arc<Batches>) {
         if self.is_http2 {
             self.pace = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
@@ -245,11 +249,13 @@ impl Listener {
         );
         let handshaking = async move {
             let is_throttled = timeout(step_timeout, rate_limit_wait).await?;
+            // An address that accepts both TLS and plaintext sets `is_plain` from the first byte.
             timeout(step_timeout, options.detect_scheme(&stream)).await??;
             let (stream, tls) = (Box::new(stream), tls.filter(|_| !options.is_plain));
             let mut connection =
                 timeout(step_timeout, handshake(stream, from, tls, is_throttled)).await??;
             if options.is_plain {
+                // A plaintext client cannot present a certificate, so it gets a placeholder without names.
                 connection.certificate = Some(ClientCertificate::nameless());
             }
             connection.options = options;
@@ -264,7 +270,7 @@ impl Listener {
         });
     }
 
-    /// Reserves a slot for a connection. A client that was asked for a certificate and has none uses a smaller budget too.
+    /// Reserves a slot for a connection. A client that omits a requested certificate also counts against a smaller budget.
     fn take_slot(
         &self,
         Connection {
@@ -274,6 +280,7 @@ impl Listener {
         let is_anonymous =
             certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
         let slot = self.slots.take(holder(from.ip()), is_anonymous);
+        // `pass` suppresses frequent warnings, and returns the number of occurrences since the last logged one.
         if slot.is_none()
             && let Some(refused) = self.warnings.pass()
         {
@@ -306,6 +313,7 @@ async fn handshake(
         Some(acceptor) => {
             let stream = acceptor.accept(socket).await;
             let stream = stream.inspect_err(|error| log_refusal(from, error))?;
+            // Keep only the client's certificate and its possible issuers.
             let chain =
                 without_unrelated(stream.get_ref().1.peer_certificates().unwrap_or_default());
             (Box::new(stream), chain)
@@ -385,7 +393,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_does_not_finish_its_greeting_is_let_go() {
+    async fn a_client_that_does_not_finish_the_preface_is_disconnected() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut port = Listener::new(listener, None, 64, ConnectionRate::of_api(Arc::default()));
@@ -401,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_further_port_takes_the_slot_of_a_connection() {
+    async fn an_additional_listener_uses_one_connection_slot() {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = Listener::new(
             bind().await,
@@ -414,10 +422,10 @@ mod tests {
             slots.collect::<Vec<_>>().len()
         };
         let before = free();
-        let further = bind().await;
+        let extra_listener = bind().await;
         tokio::select! {
             biased;
-            () = port.extra_listeners().accept(further, ListenOptions::default()) => panic!("it has ended"),
+            () = port.extra_listeners().accept(extra_listener, ListenOptions::default()) => panic!("it has ended"),
             () = async { assert_eq!(free(), before - 1) } => {}
         }
         assert_eq!(free(), before);
@@ -453,6 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
+    // "Owes" means that the address has exceeded its rate limit.
     async fn a_connection_is_not_read_while_its_address_owes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

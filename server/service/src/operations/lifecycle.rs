@@ -4,7 +4,7 @@
 //! 1. The id is checked against the node's copy of the directory (the group that lists all groups), if it has one.
 //! 2. The host writes the group's description to the log, and starts the replica on its shard.
 //! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
-//! 4. An enrolled node registers a new group in the directory. It discards the replica if other nodes took the id first.
+//! 4. A node that belongs to a directory registers a new group there. It discards the replica if other nodes took the id first.
 //!
 //! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The steward, the task that reconciles the
 //! node's replicas with the directory, registers them later.
@@ -58,6 +58,7 @@ impl Operations {
 }
 
 impl Lifecycle {
+    /// Returns this node's interface to the directory.
     fn agent(&self) -> Option<&Agent> {
         Some(&self.operations.as_ref()?.agent)
     }
@@ -68,6 +69,7 @@ impl Lifecycle {
             |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
         let rejected_ids: Refusals = groups.iter().filter_map(check).collect();
         groups.retain(|(group, _)| rejected_ids.iter().all(|(other, _)| other != group));
+        // A group without a known term has no local replica yet.
         let is_new = |(group, _): &(GroupId, _)| self.events.term(*group).is_none();
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
         let failed = self.host.bootstrap_all(groups.clone()).await;
@@ -76,6 +78,7 @@ impl Lifecycle {
             for ((group, membership), is_new) in groups.into_iter().zip(are_new) {
                 let mut result = Ok(());
                 match failed.iter().find(|(other, _)| *other == group) {
+                    // The group has started. Warn if it lists this node's API address instead of its Raft address.
                     None => operations.warn_of_api_address(group, &membership),
                     Some((_, BootstrapError::Exists(_))) => {
                         result = operations.readdress(group, &membership, timeout).await;
@@ -96,6 +99,8 @@ impl Lifecycle {
     }
 
     /// Joins a group, and waits until this node has its role.
+    ///
+    /// The group is pinned first, which stops the directory from choosing the group's members.
     pub async fn join(
         &self,
         group: GroupId,
@@ -141,16 +146,17 @@ impl Lifecycle {
     pub async fn leave(&self, group: GroupId, timeout: Duration) -> Result<(), Status> {
         let members = (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
-        // A replica whose log conflicts with those of its peers leaves without a membership change, and its node may not reach the
-        // directory.
+        // A replica whose log conflicts with those of its peers leaves without a membership change. It skips the directory, which
+        // its node may be unable to reach.
         let changes_membership = members.is_some() && !self.events.is_in_conflict(group);
         if let Some(agent) = self.agent().filter(|_| changes_membership) {
-            // Pinning stops the directory's planner from choosing the group's members.
+            // Pinning stops the directory from choosing the group's members.
             agent.pin(group).await?;
             is_last = members == Some(1) && agent.is_last_member(group).await;
         }
         let leaving = tokio::time::timeout(timeout, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
+            // The replica may hold the last copy of a write, so it is kept until its data has been exported to a file.
             if self.host.supervision().unexported().contains(&group) {
                 let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
                 return Status::unavailable(format!("{cause}. {remedy}"));

@@ -1,5 +1,6 @@
-//! Detects the saturation of a resource that all groups share: the processors, a shard (a thread of the
-//! engine) or the log's disk.
+//! Detects the saturation of a resource that all groups share: the processors, a shard (an engine thread) or the log's disk.
+//!
+//! Admission control throttles the busiest groups only while such a resource is saturated.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use crate::telemetry::process;
 
 /// The utilisation above which queues grow quickly.
 const SATURATED: f64 = 0.8;
-/// A busy machine counts only if this node uses at least this share of its processors.
-/// Throttling the node would otherwise not help.
+/// The machine's load is considered only if this node uses at least this share of its processors. Below that share, other
+/// programs cause the load, and throttling this node would not help.
 const MIN_OWN_SHARE: f64 = 0.1;
 /// The disk counts as fully used when the log spends this share of the time on large writes. It is below 1, because the store
 /// writes the same bytes again.
@@ -26,11 +27,14 @@ const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
 /// Counters at one moment.
 struct Sample {
     at: Instant,
+    /// The CPU time of this process.
     process_time: Duration,
     /// The busy and the total time of each resource that other programs may share: the machine's processors,
     /// and each cgroup's quota.
     shared_times: Vec<(u64, u64)>,
+    /// The busy time of each shard.
     shard_times: Vec<Duration>,
+    /// The time that the log has spent writing large batches.
     large_batch_time: Duration,
 }
 
@@ -80,6 +84,7 @@ pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> 
         let now = Sample {
             at: Instant::now(),
             process_time: process::cpu_time(),
+            // A cgroup counts as busy in the periods in which the kernel has throttled it.
             shared_times: quota.throttled_periods().chain([machine]).collect(),
             shard_times: host.shard_times(),
             large_batch_time: Duration::from_micros(large_batches.get()),
@@ -99,8 +104,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_busiest_resource_counts() {
+    fn one_saturated_resource_saturates_the_node() {
         let at = Instant::now();
+        // The arguments are the elapsed seconds, the CPU seconds, the machine's busy ticks (of 100 a second), and the busy seconds
+        // of a shard and of the log.
         let sample = |seconds, process, busy, shard, log| Sample {
             at: at + Duration::from_secs(seconds),
             process_time: Duration::from_secs(process),
@@ -110,12 +117,13 @@ mod tests {
         };
         let start = sample(0, 0, 0, 0, 0);
         for (end, is_saturated) in [
+            // The node has 4 cores.
             (sample(10, 30, 700, 7, 3), false),
-            (sample(10, 36, 700, 7, 3), true),
-            (sample(10, 30, 900, 7, 3), true),
-            (sample(10, 1, 900, 1, 3), false),
-            (sample(10, 30, 700, 9, 3), true),
-            (sample(10, 30, 700, 7, 5), true),
+            (sample(10, 36, 700, 7, 3), true), // the process
+            (sample(10, 30, 900, 7, 3), true), // the machine
+            (sample(10, 1, 900, 1, 3), false), // the machine, because of other programs
+            (sample(10, 30, 700, 9, 3), true), // a shard
+            (sample(10, 30, 700, 7, 5), true), // the log
         ] {
             assert_eq!(end.utilisation(&start, 4.0) > SATURATED, is_saturated);
         }

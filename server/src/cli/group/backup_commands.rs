@@ -82,7 +82,7 @@ impl BumpArgs {
 pub(in crate::cli) type PrintImportResult =
     fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
-/// Runs `group import`. A closed pipe counts as a failure (`loud`), because it may have interrupted the import.
+/// Runs `group import`. `Failure::loud` makes a closed output pipe a failure, because it may have interrupted the import.
 pub(in crate::cli) async fn import(
     args: ImportArgs,
     bump: BumpArgs,
@@ -178,6 +178,7 @@ pub(super) async fn upload(
     args: &ImportArgs,
     source: &Source,
 ) -> Result<ImportResponse, Failure> {
+    // The importer calls `send` with the sink for the snapshot's bytes.
     let send = |to| async move {
         match &args.file {
             Some(path) => input::send(path, to).await,

@@ -1,7 +1,9 @@
 //! The arguments of `group create`, `list`, `status`, `rename`, `delete`, `join` and `leave`. `operator_args.rs` has more.
 //!
-//! The directory is the cluster's metadata group, and an enrolled node is one that it has registered. Its planner chooses the nodes
-//! of each group, unless the group is pinned. A witness is a member that votes but stores no data.
+//! The help texts refer to the directory, which is the cluster's metadata group. A node that it lists is enrolled. The directory's
+//! planner chooses the nodes of each group, unless the operator has fixed ("pinned") them.
+//!
+//! A witness is a member that votes but stores no data.
 
 use clap::Args;
 use multiraft_proto::node::MemberConfig;

@@ -53,6 +53,7 @@ impl Setup {
         member
             .http_only
             .retain(|listener| !member.listeners.contains(listener));
+        // The first listener becomes the node's API address. TCP sorts before Unix sockets, and TLS before plaintext.
         member
             .listeners
             .sort_by_key(|listener| (is_unix(listener), !listener.has_tls));
@@ -109,6 +110,7 @@ impl Setup {
         member: &mut EtcdMember,
     ) -> Result<(), String> {
         let announced = self.cluster.announced();
+        // `raft_port` is not used, because `peer_ports` lists the listeners for peers.
         (self.config.raft_port, self.config.raft_advertise) =
             (0, Some((announced.host.clone(), Some(announced.port))));
         let urls = [
@@ -137,6 +139,7 @@ impl Setup {
             )
         };
         member.peer_ports.listeners.sort_by_key(mismatch_rank);
+        // The Raft membership stores one address for each member. The aliases list all of its peer addresses.
         member.peer_ports.aliases = self.cluster.aliases();
 
         let tls = self.peer_certificates(flags, &urls);
@@ -159,7 +162,7 @@ impl Setup {
                     || Credentials::open_with(
                         &Authentication::Certificates(files),
                         check,
-                        0,
+                        0, // the cluster id: a placeholder, because this call only tests the files
                         self.config.node,
                     )
                     .is_ok()
@@ -184,6 +187,7 @@ impl Setup {
         check.skips_address = flags.switch("peer-skip-client-san-verification")?;
         check.common_names = flags.list("peer-cert-allowed-cn");
         check.hosts = flags.list("peer-cert-allowed-hostname");
+        // These flags name a separate certificate for outgoing connections.
         let dialling_flags = ["--peer-client-cert-file", "--peer-client-key-file"];
         let [certificate, key] = dialling_flags.map(|name| pem_file(flags, name));
         check.dialling = (certificate.is_some() || key.is_some()).then(|| {
@@ -196,6 +200,7 @@ impl Setup {
         });
         let check = match files.authority {
             Some(_) => PeerCheck::Host(check),
+            // A self-signed certificate has no CA to check against. It is allowed only if no flag restricts the peers' names.
             None if files.certificate.name == "--peer-auto-tls" && !check.filters() => PeerCheck::Nothing,
             None => return Err("peers with certificates need --peer-trusted-ca-file; the system's authorities are not used".to_owned()),
         };

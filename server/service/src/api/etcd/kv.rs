@@ -1,8 +1,13 @@
 //! `etcdserverpb.KV`: reads and writes of keys.
 //!
-//! The [`Gate`] is the path to a group's log and state. A read takes these steps: `ticket` waits for the group's rate limit,
-//! `barrier` waits until the replica is current enough, `read_on` reads on a blocking thread, and `sign_for` fills in the
-//! response header. The gate's `answers` are the memory budget for responses that clients have not read.
+//! The service reaches a group's log and state through the [`Gate`]. A read takes these steps:
+//! 1. `ticket` waits for the group's rate limit.
+//! 2. `barrier` waits until the replica has applied the entries that the read must see.
+//! 3. `read_on` reads on a blocking thread.
+//! 4. `sign_for` fills in the response header.
+//!
+//! A response holds a reservation in a memory budget (`Gate::answers`) until the client has read it. `counted` attaches the
+//! reservation to the reply.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -112,6 +117,7 @@ impl<B: Backend> KvService<B> {
                 .gate
                 .ticket(group, &credentials, Kind::Scan, bytes)
                 .await?;
+            // The revision is fixed by now, so a serializable barrier suffices.
             let read_index = self.barrier(&mut permit, group, true).await?;
             let read = self.gate.read_on(
                 permit.lane,
@@ -130,6 +136,7 @@ impl<B: Backend> KvService<B> {
             );
             let ((kvs, rest), reservation) = read.await?;
             permit.succeed(kvs.iter().map(Message::encoded_len).sum());
+            // `rest` is the request for the remaining keys, if there are any.
             let Some(rest) = rest else {
                 sink.send(streamed(RangeResponse { kvs, ..final_part }), reservation)
                     .await;
@@ -200,7 +207,7 @@ impl<B: Backend> KvService<B> {
 
     /// Waits for the read barrier and the rate limit, and returns the log index that the read needs.
     ///
-    /// A read waits only for its peers and for the store, so the other stages are recorded with zero duration.
+    /// A read skips the log and apply stages, so their timestamps equal those of the preceding stages.
     async fn barrier(
         &self,
         permit: &mut Permit<'_>,
@@ -232,7 +239,7 @@ impl<B: Backend> KvService<B> {
             .ok_or_else(response_too_large)
     }
 
-    /// Serves a read-only transaction like a range: even on a full disk and, if it is serializable, without a quorum.
+    /// Serves a read-only transaction without the log. Like a range, it works on a full disk, and without a quorum if serializable.
     ///
     /// Returns `None` if the revision was compacted during the read. The transaction must then go through the log.
     async fn read_only_txn(

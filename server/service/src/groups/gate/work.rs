@@ -1,9 +1,10 @@
 //! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it.
 //!
 //! The estimate uses the current state, which the requests in flight can change. A group therefore has only a few expensive
-//! requests in flight, and each is estimated again when it gets its permit. Otherwise the work is unbounded: 1. a client puts a
-//! large value; 2. before that put is applied, thousands of puts follow that keep the key's value; 3. each of them was charged
-//! for the former small value.
+//! requests in flight, and each is estimated again when it gets its concurrency permit. Otherwise the work is unbounded:
+//! 1. A client puts a large value.
+//! 2. Before that put is applied, thousands of puts with `ignore_value` follow. Each writes the key's value again.
+//! 3. Each of them was charged for the former small value.
 //!
 //! `docs/internals/admission.md#charging` has the limits: the age of that state, and the number of expensive writes in flight.
 
@@ -30,19 +31,20 @@ const MAX_STATE_AGE: Duration = Duration::from_secs(1);
 pub(super) type ExpensivePermit = Option<Arc<OwnedSemaphorePermit>>;
 
 impl<B: Backend> Gate<B> {
-    /// Estimates the work of a request from its `reach`, the parts whose cost depends on the state. Fails if that work exceeds the
-    /// limits.
+    /// Estimates the work of a request, and fails if it exceeds the limits. `reach` lists the keys, leases and users that the
+    /// request touches.
     pub async fn work(&self, group: GroupId, reach: &Reach) -> Result<Work, Status> {
         if let Some(Ok(work)) = self.backend.machine().work_now(group, reach) {
             return Ok(work);
         }
+        // The estimate would block, so it runs on another thread.
         let reach = reach.clone();
         self.ask(group, move |machine| machine.work(group, &reach))
             .await
     }
 
     /// Refuses an unauthorised request before its group is charged.
-    /// A refusal is checked again after a read barrier, because this replica may lack the newest rules.
+    /// A refusal is checked again after a linearizable read barrier, because this replica may lack the newest permissions.
     pub(super) async fn check_rights(
         &self,
         group: GroupId,
@@ -65,8 +67,8 @@ impl<B: Backend> Gate<B> {
         check().await
     }
 
-    /// Waits for a read barrier, unless the last one is at most [`MAX_STATE_AGE`] old.
-    /// A replica that catches up after a restart would estimate from stale keys.
+    /// Waits for a linearizable read barrier, unless the last one is at most [`MAX_STATE_AGE`] old.
+    /// Otherwise a replica that catches up after a restart would estimate from stale keys.
     async fn await_recent_state(&self, group: GroupId) -> Result<(), Status> {
         let (tenant, now) = (self.tenant(group), Instant::now());
         let last_barrier_at = *tenant.confirmed.lock();
@@ -107,11 +109,12 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Refuses a deletion whose previous values would not fit into a response. They would fill the memory, and then be lost.
+    /// Refuses a deletion whose previous values (`prev_kv`) would not fit into a response. Reading them would only waste memory.
     fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
         let Some(request_limit) = reach.most_previous_bytes() else {
             return Ok(());
         };
+        // The second limit is the most response memory that one group can reserve.
         let max_bytes = request_limit.min(self.answers().most());
         if work.read_bytes <= max_bytes as u64 {
             return Ok(());
@@ -173,11 +176,11 @@ mod tests {
         done.await.unwrap();
     }
 
-    /// From now on nothing is applied, and the gate takes its replica for recent.
-    fn hold(backend: &GroupOfOne, gate: &Gate<GroupOfOne>) {
+    /// Queues further proposals in `late` instead of applying them. The gate skips the read barrier that would apply them.
+    fn pause_applying(backend: &GroupOfOne, gate: &Gate<GroupOfOne>) {
         *backend.late.lock().unwrap() = Some(Vec::new());
-        let far = Instant::now() + Duration::from_secs(3600);
-        *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far);
+        let far_future = Instant::now() + Duration::from_secs(3600);
+        *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far_future);
     }
 
     /// Waits for this number of proposals, none of which is applied.
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_deletion_whose_previous_values_fit_no_response_takes_no_effect() {
+    async fn a_deletion_is_refused_if_its_previous_values_exceed_the_response_limit() {
         let limits = ClientLimits {
             answer_bytes: 1 << 20,
             ..ClientLimits::default()
@@ -210,19 +213,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kept_value_is_paid_for_before_it_is_proposed() {
+    async fn a_put_with_ignore_value_is_charged_for_the_existing_value() {
         let backend = GroupOfOne::new();
         put(Gate::new(Arc::clone(&backend)), 1 << 20).await;
         let (gate, begin) = (Gate::new(Arc::clone(&backend)), Instant::now());
-        hold(&backend, &gate);
+        pause_applying(&backend, &gate);
         tokio::spawn(put(gate.clone(), 0));
         proposed(&backend, 1).await;
+        // The load decays exponentially, so the factor restores the units that were charged.
         let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
         assert!(units >= 1024.0, "{units}");
     }
 
     #[tokio::test]
-    async fn a_replica_that_is_behind_catches_up_before_it_counts() {
+    async fn a_lagging_replica_catches_up_before_it_estimates_the_work() {
         let backend = GroupOfOne::new();
         put(Gate::new(Arc::clone(&backend)), 1).await;
         *backend.late.lock().unwrap() = Some(Vec::new());
@@ -234,16 +238,17 @@ mod tests {
         while !backend.late.lock().unwrap().as_ref().is_some_and(is_small) {
             tokio::task::yield_now().await;
         }
+        // The load decays exponentially, so the factor restores the units that were charged.
         let units = gate.tenants().busiest(1)[0].1 * begin.elapsed().as_secs_f64().exp();
         assert!(units >= 1024.0, "{units}");
     }
 
     #[tokio::test]
-    async fn few_heavy_requests_are_under_way_also_if_their_clients_go() {
+    async fn an_expensive_write_keeps_its_permit_after_its_client_disconnects() {
         let backend = GroupOfOne::new();
         let gate = Gate::new(Arc::clone(&backend));
         put(gate.clone(), 1).await;
-        hold(&backend, &gate);
+        pause_applying(&backend, &gate);
         for count in 1..=MAX_EXPENSIVE_WRITES {
             let client = tokio::spawn(put(gate.clone(), 0));
             proposed(&backend, count).await;

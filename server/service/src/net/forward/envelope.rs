@@ -1,8 +1,7 @@
 //! The headers that describe the client of a forwarded call.
 //!
-//! These headers are trusted only on a tunnel from a peer. If a client sets them itself, they are not passed on.
-//!
-//! A tunnel is an HTTP/2 connection between two nodes. The directory is the Raft group that holds the cluster's metadata.
+//! These headers are trusted only on a tunnel, which is an HTTP/2 connection between two nodes. If a client sets them itself,
+//! they are not passed on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,9 +25,9 @@ pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
 const CLIENT: &str = "multiraft-client";
 /// The host name that the client has used.
 pub(super) const AUTHORITY: &str = "multiraft-authority";
-/// The id of the directory whose records selected the receiving node.
+/// The id of the directory (the cluster's metadata group) in which the sender has looked up the receiving node.
 pub(super) const DIRECTORY: &str = "multiraft-directory";
-/// Present if the client has connected to the group's own port.
+/// Present if the client has connected to a port that is dedicated to the group.
 pub(super) const OWN_PORT: &str = "multiraft-own-port";
 
 /// The overhead of a header, in addition to its name and value (RFC 9113 §6.5.2).
@@ -118,7 +117,7 @@ pub(crate) fn client_address(headers: &HeaderMap) -> Option<SocketAddr> {
     headers.get(CLIENT)?.to_str().ok()?.parse().ok()
 }
 
-/// Builds the request head of a forwarded call. For an HTTP page, the group goes into the query string.
+/// Builds the request head of a forwarded call. For a health or metrics page, the group goes into the query string.
 pub(super) fn outgoing(
     head: &Parts,
     mut headers: HeaderMap,

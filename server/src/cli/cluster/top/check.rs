@@ -49,6 +49,7 @@ fn describe_outage(View { overview, survey }: &View) -> Option<String> {
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
     match leaderless.count() + overview.stopped_groups as usize {
+        // `survey` is the state of the directory, if the cluster has one. A leader of 0 means none.
         0 => (survey.as_ref()?.leader == 0).then(|| "the directory has no leader".to_owned()),
         count => Some(format!("{} cannot take writes", groups(count))),
     }

@@ -28,7 +28,7 @@ pub(super) type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
 /// The pending renewals of one stream. `R` is the memory reservation of a renewal.
 ///
-/// A stream that gets no reservation continues with one lease at a time.
+/// A stream that cannot reserve memory still renews one lease at a time.
 struct Renewals<R> {
     /// The number of requests for each waiting lease.
     request_counts: BTreeMap<i64, usize>,
@@ -98,15 +98,15 @@ impl<R> Renewals<R> {
     }
 }
 
-/// Returns the whole seconds that a lease is guaranteed to have left. The client counts them from the response, which may have
-/// waited for a leader or behind a slower renewal.
+/// Returns the whole seconds that a lease is guaranteed to have left. The client starts its countdown when the response arrives,
+/// so the time that the response has waited, for a leader or behind a slower renewal, is subtracted.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
     // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. The time beyond that margin is rounded up.
     let expired_time = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
     ttl.saturating_sub_unsigned(expired_time.as_secs() + u64::from(expired_time.subsec_nanos() > 0))
 }
 
-/// Returns `requests`, delayed by awaiting `charge` once for each batch of [`REQUESTS_PER_CHARGE`].
+/// Applies the rate limit to a stream: awaits `charge` once for every [`REQUESTS_PER_CHARGE`] requests.
 pub(super) fn rate_limited<T, F>(
     requests: impl Stream<Item = T>,
     charge: impl Fn() -> F,
@@ -117,8 +117,8 @@ where
     let mut requests_read = 0_usize;
     requests.then(move |request| {
         requests_read += 1;
-        // Wait in a separate task. The stream of a client that reads no responses is not polled, and would block its group's
-        // wait queue.
+        // The wait runs in a separate task, because the stream is not polled while its client reads no responses. An unpolled
+        // wait would block the group's wait queue.
         let charging = requests_read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
@@ -163,7 +163,7 @@ pub(super) async fn keep_alive<F, R>(
         if !has_more_requests && renewals.proposed.is_empty() {
             return;
         }
-        // The memory for one more waiting lease.
+        // Reserve memory for one more waiting lease. `reserve` adds a fixed overhead to its argument.
         let next_reservation = reserve(0);
         let may_read = has_more_requests
             && (next_reservation.is_some() || renewals.proposed.is_empty())

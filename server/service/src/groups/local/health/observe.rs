@@ -19,9 +19,10 @@ use super::host::observe_disk;
 use crate::config::Identity;
 use crate::groups::{Backend, NodeParts};
 
+// Two crates define the step between a machine's successive node ids, and they must agree.
 const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
-/// Collects the observations for one step. It takes the pending inputs.
+/// Collects the observations for one step of the state machine, and drains the inputs that were queued for it.
 pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     let backend = node.gate.backend();
     // A node is enrolled once the directory (the group that lists all nodes and groups) has a record of it. The enrolment is
@@ -40,9 +41,11 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
         logged_entries: node.log.durable_entries().get(),
         peers: node.transport.peers().into_keys().collect(),
         connected: node.events.connected().into_iter().collect(),
+        // Another process runs under this node's id, or the peers are enrolled and this node is not.
         is_shut_out: node.transport.is_shut_out(),
         enrolment,
         has_conflicting_records: backend.records.is_in_conflict(),
+        // The replicas that are not in normal service, such as those without a leader.
         unsettled: node.events.unsettled(),
         failing_calls: backend.attempts.failing(),
         inputs,
@@ -69,7 +72,7 @@ impl Lookups for NodeParts {
     }
 
     fn recorded_nodes(&self) -> BTreeSet<NodeId> {
-        // These are the directory's members, and a few other nodes.
+        // These are the directory's members, and a few other nodes. The 0 selects the same other nodes in each call.
         let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
         nodes.remove(&self.about.node);
         nodes
@@ -77,8 +80,8 @@ impl Lookups for NodeParts {
 
     /// Fails while groups still lack the replicas that this machine has lost with its previous disk.
     ///
-    /// A seat is a machine's fixed number, under which each new disk gets a new node id. A seat without `--join` may have no
-    /// directory, and then always passes.
+    /// A seat is a machine's fixed number. Each new disk of the machine gets a new node id, which is derived from that number.
+    /// A seat that runs without `--join` and is not enrolled always passes, because its cluster may have no directory.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
         match settings.identity {
@@ -94,6 +97,7 @@ impl HostBackend {
     /// Returns the state of a local replica. A replica that has stopped permanently counts as absent.
     pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
         let (standing, leader) = self.events.standing_and_leader(group);
+        // `fenced`: the log or the state machine has failed. `is_sealed`: the group is deleted, or was recovered without this node.
         let has_stopped = self.host.metrics().fenced.get() != 0
             || self.records.is_sealed(group, self.node_info.node);
         Replica {
@@ -113,6 +117,7 @@ impl HostBackend {
         let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
+        // `stays` accepts a voter whose replica is not being moved to another node.
         let expected = ordinary_groups
             .chain(catalog.directory())
             .filter(|record| record.state() == State::Active && stays(record, self.node_info.node));
