@@ -1,4 +1,4 @@
-//! Recognises the causes of a failed call that only the message of its gRPC status reveals.
+//! Finds the cause of a failed call from the message text of its gRPC status.
 //!
 //! A typed error does not cross the wire, and released nodes send no code or metadata that distinguishes these causes. This is
 //! the only module of the program that matches on a node's messages. The client library's `EtcdError` decodes etcd's errors.

@@ -1,5 +1,7 @@
-//! Detects that the disks of the directory (the cluster's metadata group) were rolled back, and finds the groups whose records the
-//! rollback has dropped.
+//! Detects a rollback of the directory, and finds the groups that the rollback has dropped.
+//!
+//! The directory is the Raft group that stores the cluster's metadata: one record for each node and each group. The backup holds
+//! copies of these records. A rollback resets the directory's disks to an earlier state, so the newer records are lost.
 //!
 //! After a rollback, the directory uploads its records in a new *timeline*, which is a separately numbered history. The last copy
 //! of each former timeline still describes the dropped groups.
@@ -15,12 +17,13 @@ use crate::Error;
 use crate::archive::Archive;
 use crate::name::{Listed, RecordsName};
 
-/// Whether the records `current` can be a later version of the `stored` ones.
+/// Whether the records `current` can be a later version of the `stored` ones in the bucket. A rollback makes this false.
 ///
-/// The check relies on three rules: no record is ever removed, no purge is undone, and each change gives a record the directory's
-/// next revision. It does not compare whole records, because a node of an earlier release drops the fields that it does not know.
+/// The check relies on three rules: no record is ever removed, no purge (final deletion of a group) is undone, and each change
+/// gives a record the directory's next revision. It does not compare whole records, because a node of an earlier release drops the
+/// fields that it does not know.
 pub fn descends(current: &Records, stored: &Records) -> bool {
-    // A position is a pair of generation and revision.
+    // A position is `(generation, revision)`. The generation rises when the directory is recovered after a loss of its quorum.
     let [current_position, stored_position] =
         [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
     let mut unmatched_groups: BTreeMap<_, _> =
@@ -44,7 +47,9 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether the `stored` records are from a later recovery of the directory, in which this node's desired state (`Wish`) is retired.
+/// Whether the `stored` records show that a later recovery of the directory has retired this node.
+///
+/// Such a node must not begin a timeline, because its outdated records would hide those of the recovered cluster.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
     let [current_generation, stored_generation] =
         [current, stored].map(|it| it.cluster.unwrap_or_default().generation);
@@ -102,8 +107,9 @@ impl Archive {
         Ok(dropped)
     }
 
-    /// Returns the first group id above all ids with a folder or a record, in any timeline. Folders count too, because a group's
-    /// data can be uploaded before its record.
+    /// Returns a group id from which on all ids are unused, so that a new group does not get the id of a dropped one.
+    ///
+    /// The records of all timelines count. So do the groups' folders, because a group's data can be uploaded before its record.
     pub fn unused_id(
         &self,
         copies: &[Listed<RecordsName>],

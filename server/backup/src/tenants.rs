@@ -1,8 +1,12 @@
-//! Finds a cluster's tenants and their groups in the backed-up records of the directory, which is the cluster's metadata group.
+//! Finds a cluster's tenants and their groups in a backup.
 //!
-//! A tenant is identified by a directory id and a tenant id. It gets a new group whenever its data is replaced, and the list of
-//! those groups is its *lineage*. A group is *purged* when it has been deleted for good. The bucket holds two copies of each
-//! version of the records, so one damaged object loses no tenant.
+//! The directory is the Raft group that stores a record of each group. Each version of its records is uploaded twice, so one
+//! damaged object loses no tenant.
+//!
+//! A tenant is one user's database, and is identified by `(directory id, tenant id)`. It gets a new group whenever its data is
+//! replaced, and the list of those groups is its *lineage*. A deleted group is later *purged*: the nodes erase its data.
+//!
+//! A rollback of the directory's disks *drops* the records of the groups that were created since. Older copies still have them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -29,6 +33,7 @@ pub fn is_served(group: &GroupRecord) -> bool {
 /// The tenants of one cluster, according to its backup.
 pub struct Tenants {
     pub archive: Archive,
+    /// The nodes' periodic reports, which state up to which time each group's backup is complete.
     pub heartbeats: Heartbeats,
     /// All copies of the records, in order.
     pub copies: Vec<Listed<RecordsName>>,
@@ -106,11 +111,14 @@ impl Tenants {
         let directory = self.archive.directory;
         let read = self.copies[..self.readable].last();
         let read = read.ok_or(Error::NoRecords { directory })?;
+        // `capped` is the time of the upload, corrected if the writer's clock was ahead of the bucket's.
         let (position, time) = (read.name.position, read.capped());
+        // A claim is the part of a heartbeat that says where one group's backup ends.
         let claims = self.heartbeats.claims.values();
         let claims = claims.filter(|claim| is_directory(claim.group));
         let claim = claims.max_by_key(|claim| claim.end()).copied();
         let (claim, (generation, revision)) = (claim.unwrap_or_default(), position.0);
+        // Newer records existed if a later copy is unreadable, or if a heartbeat reports a later position.
         if self.copies[self.copies.len() - 1].name.position.0 > position.0
             || claim.end() > (generation.into(), 0, revision)
         {
@@ -137,7 +145,9 @@ impl Tenants {
         Ok(found)
     }
 
-    /// Whether this cluster kept running after `other` had stopped. A test restore beside a running source does not count.
+    /// Whether this cluster was active after the last heartbeat of `other`, and may therefore have taken over its tenants.
+    ///
+    /// While `other` is still running, only a cluster that began after that heartbeat counts. This excludes a test restore.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last = other.heartbeats.last().unwrap_or_default();
         let has_stopped = other.heartbeats.is_overdue(last, self.archive.bucket.now());
@@ -241,6 +251,7 @@ impl Tenants {
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
         let copies = &self.copies[..self.readable];
         let is_earlier = |end: &Time| time.is_none_or(|it| *end <= it);
+        // `dates::ends` returns the time of each copy, corrected for wrong clocks.
         let Some(at) = dates::ends(copies).iter().rposition(is_earlier) else {
             return Ok(None);
         };
@@ -261,7 +272,7 @@ impl Tenants {
         Ok(Some(groups))
     }
 
-    /// Returns the newest record that has the settings and revocations of a group's tenant. A purged record no longer has them.
+    /// Returns the newest record that has the settings and certificate revocations of a group's tenant. A purge clears them.
     pub fn settings(&self, group: &GroupRecord) -> Result<Option<GroupRecord>, Error> {
         let known = self.of(tenant_of(group, self.archive.directory));
         let newest = known.last().unwrap_or(group);

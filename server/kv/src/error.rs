@@ -1,5 +1,5 @@
 //! The crate's errors, grouped by the party that must act: the client ([`Refusal`]), the node ([`StoreError`]), or the caller of
-//! the machine ([`KvError`]).
+//! the state machine ([`KvError`]).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ pub enum Refusal {
     /// [`MAX_NESTED_TXN_OPS`]: super::check::MAX_NESTED_TXN_OPS
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// The deletion exceeds [`MAX_DELETED_KEYS`], and also what the node's memory allows.
+    /// The deletion exceeds the limit of [`MAX_DELETED_KEYS`] keys, which is raised on a node with more memory.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
@@ -129,7 +129,7 @@ pub enum StoreError {
     /// The disk is full. The store resumes by itself once there is free space.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
-    /// The database of an earlier release has stopped after a failed write.
+    /// The store still has an earlier release's format, and has stopped after a failed write. It will be reopened.
     #[error(
         "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
     )]
@@ -140,8 +140,8 @@ pub enum StoreError {
     /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
-    /// A row does not decode, because the disk has lost or changed bytes. The replica is *refilled*: its state is rebuilt from its
-    /// own snapshot or a peer's.
+    /// A row does not decode, because the disk has lost or changed bytes. The replica's state is rebuilt from its own snapshot or a
+    /// peer's.
     #[error("key-value store: group {group}: a damaged row in {keyspace}")]
     Damaged {
         /// The group that owns the row.
@@ -149,8 +149,8 @@ pub enum StoreError {
         /// The kind of row, such as `revisions` or `settings`.
         keyspace: &'static str,
     },
-    /// A group's rows do not match their digest (the checksum stored with them): the disk has lost, changed or failed to delete
-    /// some. The replica is refilled, as after [`Self::Damaged`].
+    /// A group's rows do not match their digest (the checksum stored with them), because the disk has lost, changed or failed to
+    /// delete some rows. The replica's state is rebuilt, as after [`Self::Damaged`].
     #[error("key-value store: group {group}: its rows do not match its digest")]
     Mismatch {
         /// The group that owns the rows.
@@ -159,7 +159,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the error is transient ("passes"): the store recovers by itself, or soon reports a different error.
+    /// Whether the error is transient: the store recovers by itself, or soon reports a different error.
     pub fn passes(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }
@@ -178,8 +178,8 @@ impl StoreError {
         Self::File { path, source }
     }
 
-    /// Whether the disk has lost or changed bytes. Such damage affects one group, or the whole store if that still has the old
-    /// format.
+    /// Whether the disk has lost or changed bytes. Such damage affects one group. In the format of earlier releases, it affects the
+    /// whole store.
     pub(super) fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
@@ -189,13 +189,13 @@ impl StoreError {
     }
 }
 
-/// Whether a device, or the network to it, has failed. [`crate::store::Device`] decides when that is damage.
+/// Whether a device, or the network to it, has failed. [`crate::store::Device`] decides when such failures count as lost data.
 pub(crate) fn is_outage(error: &std::io::Error) -> bool {
     let codes = [Errno::IO, Errno::NOTCONN, Errno::STALE, Errno::TIMEDOUT];
     has_code(error, &codes.map(Errno::raw_os_error))
 }
 
-/// Whether a call should be retried, because it lacked file descriptors, memory or a working device.
+/// Whether a call should be retried, because it lacked file descriptors or memory (a "shortage"), or a working device.
 pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_outage))

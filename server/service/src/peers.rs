@@ -1,13 +1,13 @@
-//! Serves the inquiries of peers. A new request between enrolled nodes belongs in the gRPC service `Peer` instead.
+//! Serves *inquiries*: requests that other nodes send to the Raft port, with the messages of `inquiry.proto`.
 //!
-//! An inquiry is a request on the Raft port, with the messages of `inquiry.proto`.
-//! A node has no client certificate for its peers'
-//! API ports, so its console queries them in this way.
+//! A node has no client certificate for its peers' API ports, so its web console queries the peers with inquiries.
 //!
-//! A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer. A node that
-//! shares any group with this one may ask for a drain, which transfers all leaderships. An enrolled node (one that the cluster's
-//! directory lists) may ask for all of
-//! these.
+//! The sender determines which requests are allowed:
+//! - A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer.
+//! - A node that shares any group with this one may ask it to transfer all its leaderships.
+//! - An enrolled node (one that the cluster's metadata lists) may ask for all of these.
+//!
+//! Add new kinds of request between enrolled nodes to the gRPC service `Peer`, not here.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +35,9 @@ enum Request {
     Join(Question),
     /// A request for the size and the load of each local replica.
     Usage,
+    /// A request for the time of this node's clock.
     Clock,
+    /// A notice about the sender's memory.
     Memory(MemoryNotice),
     /// A request of a console. `None` if the request is malformed, or unknown to this version.
     Report(Option<About>),
@@ -46,6 +48,8 @@ fn decode(bytes: &[u8]) -> Request {
     match request.subject.take() {
         // A field other than `subject` is set.
         _ if request != PeerRequest::default() => Request::PeerState(request),
+        // The three ways to join: a node without groups enrols, a node with groups is adopted, and a machine with an empty disk
+        // asks for a node id under its fixed number (its "seat").
         Some(Subject::Enrol(node)) => Request::Join(Question::Enrol(node)),
         Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),
         Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
@@ -61,6 +65,8 @@ fn decode(bytes: &[u8]) -> Request {
 }
 
 /// Serves inquiries until the future is dropped. The transport bounds the number of open ones.
+///
+/// `reporter` builds the reports for consoles, and gives access to the rest of the node.
 pub(crate) async fn serve(reporter: Arc<Reporter>) {
     let (mut inquiries, mut tasks) = (reporter.node().transport.inquiries(), JoinSet::new());
     while let Some(inquiry) = inquiries.recv().await {

@@ -80,10 +80,11 @@ fn read_pem_blocks(file: &Path) -> Result<Vec<PemBlock>, Box<dyn Error>> {
     Ok(blocks)
 }
 
-/// Returns the newest CRL of each CA in `NAME.pem`.
+/// Returns the newest CRL of each CA in `NAME.pem`, or `None` for a CA that has none.
 ///
-/// That file holds several CAs during a rotation. The first one is the CA that signs in this directory.
-fn lists(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
+/// That file holds several CAs during a rotation. The first one is the CA whose key is in `dir`. If a CRL file exists but lacks
+/// that CA's list, this fails, because a new list would lose the earlier revocations.
+fn newest_crls(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
     let file = path(dir, name, "crl");
     let exists = file.try_exists()?;
     let crl_blocks = if exists {
@@ -124,8 +125,8 @@ fn add_to_crl(
         reason_code: None,
         invalidity_date: None,
     };
-    let (mut revoked, mut lists) = (Vec::new(), lists(dir, name)?.into_iter());
-    if let Some((pem, _)) = lists.next().flatten() {
+    let (mut revoked, mut crls) = (Vec::new(), newest_crls(dir, name)?.into_iter());
+    if let Some((pem, _)) = crls.next().flatten() {
         for old in parse_x509_crl(&pem.contents)?.1.iter_revoked_certificates() {
             revoked.push(revocation(
                 SerialNumber::from_slice(old.raw_serial()),
@@ -149,7 +150,7 @@ fn add_to_crl(
     };
     let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
     temp_file.write_all(list.signed_by(&authority.issuer)?.pem()?.as_bytes())?;
-    for (_, other_crl) in lists.flatten() {
+    for (_, other_crl) in crls.flatten() {
         temp_file.write_all(other_crl.as_bytes())?;
     }
     temp_file.as_file().sync_all()?;
@@ -164,7 +165,7 @@ mod tests {
     use super::*;
     use crate::cli::{Cli, Command};
 
-    /// The steps of a rotation in `docs/operations/recovery.md`.
+    /// Follows the steps of a CA rotation in `docs/operations/recovery.md`.
     #[test]
     fn no_revocation_is_lost_while_the_authorities_are_rotated() -> Result<(), Box<dyn Error>> {
         let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
@@ -187,35 +188,35 @@ mod tests {
             ];
             std::fs::write(new.join(file), both.concat())
         };
-        let counts = || -> Result<Vec<usize>, Box<dyn Error>> {
-            let lists = read_pem_blocks(&new.join("ca.crl"))?.into_iter();
+        let revocation_counts = || -> Result<Vec<usize>, Box<dyn Error>> {
+            let crls = read_pem_blocks(&new.join("ca.crl"))?.into_iter();
             let count = |(pem, _): PemBlock| {
                 Ok(parse_x509_crl(&pem.contents)?
                     .1
                     .iter_revoked_certificates()
                     .count())
             };
-            lists.map(count).collect()
+            crls.map(count).collect()
         };
         for dir in [old, new] {
             certs(dir, "init".to_owned());
             revoke(dir, "first");
         }
-        let alone = std::fs::read(new.join("ca.pem"))?;
+        let only_new_ca = std::fs::read(new.join("ca.pem"))?;
         append("ca.pem")?;
         append("ca.crl")?;
         revoke(new, "second");
-        assert_eq!(counts()?, [2, 1]);
+        assert_eq!(revocation_counts()?, [2, 1]);
         revoke(old, "second");
         append("ca.crl")?;
         revoke(new, "third");
-        assert_eq!(counts()?, [3, 2]);
-        std::fs::write(new.join("ca.pem"), alone)?;
+        assert_eq!(revocation_counts()?, [3, 2]);
+        std::fs::write(new.join("ca.pem"), only_new_ca)?;
         certs(new, "revoke".to_owned());
-        assert_eq!(counts()?, [3]);
+        assert_eq!(revocation_counts()?, [3]);
         for damaged in [Vec::new(), std::fs::read(old.join("ca.crl"))?] {
             std::fs::write(new.join("ca.crl"), damaged)?;
-            assert!(lists(new, CLIENT_CA).is_err(), "it passes as a first run");
+            assert!(newest_crls(new, CLIENT_CA).is_err(), "it passes as a first run");
         }
         Ok(())
     }

@@ -1,7 +1,10 @@
-//! Issues client certificates that name a tenant (the user of one group) and a generation of its credentials.
+//! Issues client certificates for a tenant, which is the user of one group.
 //!
-//! The URI that names the tenant also has the random id of the cluster's directory, which is its metadata group. Every directory
-//! numbers its groups from the same first id, so a group id alone could name a tenant of another cluster.
+//! A certificate identifies its tenant by three numbers:
+//! - The random id of the cluster's *directory*, the Raft group that holds its metadata. All clusters number their groups from the
+//!   same first id, so the next number alone could name a tenant of another cluster.
+//! - The tenant id, which is the id of the tenant's first group.
+//! - The generation, which is the version number of the tenant's credentials.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -35,7 +38,7 @@ impl KeyAndCertificate {
     }
 }
 
-/// A new CA for one generation of a tenant's credentials. The nodes trust it once the group's record has its public key.
+/// A tenant's own CA, for one generation of its credentials. The nodes trust it once the group's record has its public key.
 pub(crate) struct OwnAuthority {
     /// The CA's own certificate and private key.
     pub files: KeyAndCertificate,
@@ -72,7 +75,8 @@ impl OwnAuthority {
     }
 }
 
-/// Encodes a key as `EC PRIVATE KEY` (SEC 1). Most releases of Kamaji cannot sign with a key in PKCS #8.
+/// Encodes a key as `EC PRIVATE KEY` (SEC 1). Most releases of Kamaji, a manager of Kubernetes control planes, cannot sign with a
+/// key in PKCS #8.
 fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
     let pkcs8_key = PrivateKeyInfoRef::try_from(key.serialized_der())?;
     let mut sec1_key = EcPrivateKey::try_from(pkcs8_key.private_key.as_bytes())?;
@@ -88,7 +92,7 @@ fn sec1_pem(key: &KeyPair) -> Result<String, Box<dyn Error + Send + Sync>> {
 /// The cluster's CA for client certificates.
 pub(crate) struct ClusterAuthority {
     authority: Authority,
-    /// The directory with the CA's files.
+    /// The folder with the CA's files.
     pub dir: PathBuf,
 }
 

@@ -9,6 +9,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
     // A global `--json` is skipped: clap copies it into subcommands, which would lack the hidden flag that it refers to.
     if find_argument(&command, "json").is_some_and(|json| !json.is_global_set()) {
         let flag = hidden_choice("write-out", ["simple", "table", "json"]).short('w');
+        // `-w json` sets `--json`.
         command = add_alias_flag(command, flag, "json", ("json", "true"));
     }
     // `--consistency` takes `l` for a linearizable read, or `s` for a serializable one.
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn each_spelling_means_the_programs_own() {
+    fn etcdctl_spellings_parse_like_the_native_ones() {
         for (theirs, ours) in [
             ("kv get a -w json", "kv get a --json"),
             ("node status --write-out=json", "node status --json"),

@@ -13,7 +13,7 @@ use multiraft_server_service::config::values::parse_duration;
 use super::output::{print_note, print_response};
 use super::{Failure, escape};
 
-/// Prints the outcome of a change. Its warnings go to standard error.
+/// Prints the outcome of a change. Its warnings go to standard error. `what` names the command.
 pub(super) fn print_changed(
     what: &'static str,
     json: bool,
@@ -35,6 +35,7 @@ pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> Strin
     groups.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// Formats the nodes on which a group runs.
 pub(super) fn placement_text(group: &GroupRecord) -> String {
     format!(
         "{} runs on {}",
@@ -144,10 +145,9 @@ pub(super) fn time_text(millis: u64) -> String {
 
 /// Formats the time that remains until a Unix time in milliseconds.
 ///
-/// The result is rounded up to whole seconds, or to whole minutes from about an hour on.
+/// The result is rounded up to whole seconds. From 59 minutes (3540 seconds) on, it is rounded up to whole minutes.
 pub(super) fn time_until(end_millis: u64) -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    // The limit of 3540 seconds below is 59 minutes.
     let seconds = Duration::from_millis(end_millis)
         .saturating_sub(now)
         .as_secs()

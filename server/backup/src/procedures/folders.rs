@@ -53,9 +53,11 @@ pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, St
 /// Describes a cluster's backup by its number of tenants, its newest write, and the clusters that its tenants were restored from.
 fn describe(archive: Archive) -> Result<String, Error> {
     let tenants = Tenants::read(archive)?;
+    // A tenant is one user's database. Each live tenant has one group.
     let live: Vec<_> = tenants.groups().filter(|it| is_served(it)).collect();
     let mut newest = Time::default();
     for group in live.iter().map(|group| group.group_id) {
+        // A claim is a node's report on one group's backup. Without one, the group's newest object ("piece") gives the time.
         let written = match tenants.heartbeats.claims.get(&group) {
             Some(claim) => Some(Time(claim.written_millis)),
             None => tenants.archive.pieces(group)?.pop().map(|it| it.name.time),
@@ -64,6 +66,7 @@ fn describe(archive: Archive) -> Result<String, Error> {
     }
     let mut parts = vec![groups(live.len())];
     parts.extend((newest != Time::default()).then(|| format!("last written at {newest}")));
+    // `tenant_directory_id` is the cluster that a tenant was restored from, or 0 if it was created in this one.
     let origins: BTreeSet<u64> = live.iter().map(|it| it.tenant_directory_id).collect();
     let origins = origins.into_iter().filter(|origin| *origin != 0);
     parts.extend(origins.map(|origin| format!("restored with tenants of {origin}")));

@@ -199,6 +199,7 @@ impl Link {
         request
     }
 
+    /// Like [`Self::refusal`], with the message of a failed call as the reason.
     pub(super) fn failure(&self, status: &Status) -> Error {
         self.refusal(status.message())
     }
@@ -290,11 +291,10 @@ impl Link {
         })
     }
 
-    /// Returns the etcd's compacted revision, if it is after `known`.
+    /// Returns the etcd's compacted revision, if it is later than the compacted revision `known` that the caller already has.
     ///
     /// A watch from revision 1 reports the compacted revision. On an etcd that was never compacted, that watch would read the
-    /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks whether there is a new
-    /// compaction.
+    /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks for a new compaction.
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.header_at(known.max(1)).await {
             Ok(_) => return Ok(None),
@@ -343,11 +343,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_is_there_until_the_etcd_has_ended_it() {
+    fn lease_exists_while_its_granted_ttl_is_positive() {
         for (ttl, granted_ttl, want) in [
             (3, 5, Some(5)),
             (0, 5, Some(5)),  // in its last second
-            (-2, 5, Some(5)), // after it
+            (-2, 5, Some(5)), // its expiry is overdue
             (-1, 0, None),
         ] {
             let lease = LeaseTimeToLiveResponse {

@@ -4,9 +4,9 @@
 //! time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the
 //! leases.
 //!
-//! A new leader does not use the time that it measured as a follower. Otherwise: 1. a node restarts, is elected, and reports the
-//! remaining time of the last checkpoint; 2. a node that kept running takes over; 3. it expires the lease before the reported
-//! time.
+//! A new leader does not use the time that it measured as a follower. Otherwise: 1. node A restarts and is elected; 2. it reports
+//! a lease's remaining TTL from the last checkpoint; 3. node B, which kept running and has measured more time, takes over;
+//! 4. B expires the lease earlier than A has reported.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use super::checkpoint::Checkpoint;
 /// The range of intervals between checkpoints under a stable leader; see [`Clock::needs_checkpoint`].
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// A shorter time than this does not justify a checkpoint entry.
+/// The minimum time that a checkpoint must add to a lease's age. Less is not worth a log entry.
 const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 
 /// The times from which the ages of one group's leases are computed.
@@ -29,7 +29,7 @@ pub(crate) struct Clock {
     checkpointed_at: Instant,
     /// Whether the checkpoint has yet to be written to the store.
     is_unstored: bool,
-    /// Whether a snapshot was made since the checkpoint. Snapshots do not include it, so the receiver needs a new one.
+    /// Whether a snapshot was made since the checkpoint. Snapshots omit the checkpoint, so their receiver needs a new checkpoint.
     has_newer_snapshot: bool,
 }
 
@@ -98,7 +98,7 @@ impl Clock {
         self.has_newer_snapshot = true;
     }
 
-    /// Returns the current term so far as a tenure. No actual tenure in this term is longer, so ages within it are upper bounds.
+    /// Returns the longest possible tenure in the current term. Ages that are computed from it are upper bounds.
     pub fn term(&self) -> Tenure {
         Tenure {
             since: self.term_started_at,
@@ -112,8 +112,9 @@ impl Clock {
         Tenure { since, ..tenure }
     }
 
-    /// Returns a lease's age: its age in the checkpoint plus the tenure since then, or the tenure since its renewal if that is
-    /// longer.
+    /// Returns a lease's age, which is the larger of two times:
+    /// - its age in the checkpoint, plus the part of the tenure after the checkpoint;
+    /// - the part of the tenure after its renewal.
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
         let logged = self.checkpoint.age(lease.renewed_by);
         let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
@@ -124,9 +125,11 @@ impl Clock {
 
     /// Whether a checkpoint is due, because a change of leader would prolong the lease by too much.
     ///
-    /// A stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most half the TTL. A
-    /// short lease that is renewed on time thus needs no checkpoint, and a long one lets its group quiesce (stop its heartbeats
-    /// while idle). A new leader waits only a third of its tenure, so leases age however often leaders change.
+    /// A stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most half the TTL.
+    /// A short lease that is renewed on time thus needs no checkpoint. With long leases, checkpoints are so rare that an idle group
+    /// can still stop its heartbeats.
+    ///
+    /// A new leader waits only a third of its tenure, so that leases expire even if the leader changes often.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.granted();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);

@@ -1,4 +1,4 @@
-//! The division of the machine's memory limit, and its current usage.
+//! Divides the state machine's memory limit among its uses, and reports the current usage.
 //!
 //! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
 //! in-memory map from keys to revisions, which is loaded on demand.
@@ -9,9 +9,9 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// One request may delete [`MAX_DELETED_KEYS`] keys for each multiple of this in the machine's memory limit. It corresponds to 1
-/// GiB of the node's `--memory`.
-const DELETION_BYTES: u64 = 512 << 20;
+/// The memory limit at which one request may delete [`MAX_DELETED_KEYS`] keys. A higher limit allows proportionally more keys.
+/// The value corresponds to 1 GiB of the node's `--memory`.
+const MEMORY_FOR_MAX_DELETION: u64 = 512 << 20;
 
 /// Shares of the machine's memory, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +22,7 @@ pub(super) struct Budget {
     pub values: usize,
     /// Changes that wait for a checkpoint.
     pub unstored: usize,
-    /// The deferred entries of one group, which wait for its index. Beyond this share, the apply stage waits.
+    /// One group's committed entries that wait for its index to load. Above this share, the applying of entries pauses.
     pub deferred: usize,
     /// Stored changes that stay in memory for watchers.
     pub recent: usize,
@@ -41,7 +41,7 @@ impl Budget {
     /// unstored changes can take twice their share.
     pub fn of(memory: u64) -> Self {
         let deleted_keys =
-            memory.max(DELETION_BYTES).saturating_mul(MAX_DELETED_KEYS) / DELETION_BYTES;
+            memory.max(MEMORY_FOR_MAX_DELETION).saturating_mul(MAX_DELETED_KEYS) / MEMORY_FOR_MAX_DELETION;
         let deletion_bytes = memory;
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {
@@ -57,8 +57,9 @@ impl Budget {
         }
     }
 
-    /// Returns the unstored bytes above which checkpoints begin. A checkpoint costs nine syncs, so the threshold rises by 128 KiB
-    /// for each group with unstored changes, from a base of 8 MiB.
+    /// Returns the number of unstored bytes above which checkpoints begin.
+    ///
+    /// A checkpoint costs nine disk syncs, so the threshold grows with the number of groups that have unstored changes.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }
@@ -73,7 +74,7 @@ impl Budget {
         self.values.min(8 * MIB + missed_bytes)
     }
 
-    /// Returns the unstored bytes above which the apply stage waits.
+    /// Returns the number of unstored bytes above which the applying of entries pauses.
     pub fn apply_limit(self, checkpoint_threshold: usize) -> usize {
         checkpoint_threshold + self.unstored.min(56 * MIB)
     }

@@ -1,7 +1,4 @@
-//! The machine's invariants, for tests. Each check visits all keys in memory.
-//!
-//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
-//! of a group's state: a sum of the hashes of its rows. A *slot* holds one group's in-memory state and its locks.
+//! Checks the invariants of the key-value state machine, for tests. Each check visits all keys in memory.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,14 +14,17 @@ impl KvMachine {
     /// Panics if a group's index, leases, settings or totals contradict each other. Other threads may keep working meanwhile.
     #[doc(hidden)]
     pub fn check_invariants(&self) {
+        // A slot holds one group's in-memory state and its locks.
         for (_, slot) in self.inner.all_slots() {
             let memory = slot.memory.read();
             let Some(group) = memory.opened_group() else {
                 continue;
             };
             assert!(group.state.compacted <= group.state.revision);
+            // A sweep deletes the history that a compaction has made obsolete.
             assert!(group.summary().swept_revision <= group.state.compacted);
             assert_eq!(slot.bytes.load(Relaxed), group.bytes(), "the quota's copy");
+            // Changes are "unstored" until a checkpoint writes them to disk.
             let unstored = group.recent.unstored_bytes();
             assert_eq!(slot.unstored_bytes.load(Relaxed), unstored);
             assert!(
@@ -44,7 +44,9 @@ impl KvMachine {
     }
 }
 
-/// Checks that a restart would load the same name, alarms and leases from the rows, and would accept their digest.
+/// Checks that a restart would load the same settings from the rows, and would compute the same checksum of them.
+///
+/// Settings are all data other than keys: leases, users, roles, the name, alarms and options.
 fn check_settings(group: &Group) {
     let (mut sum, mut leases) = (Sum::default(), 0);
     let (mut name, mut corrupt) = (String::new(), BTreeSet::new());

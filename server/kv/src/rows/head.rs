@@ -1,4 +1,6 @@
-//! Splits a long change into two rows: the *head*, with the key and its metadata, and the value. The index can thus be loaded
+//! Splits a long change into two rows. A change is one put or deletion of a key.
+//!
+//! The first row, the *head*, has the key and its metadata. The second row has the value. The index of keys can thus be loaded
 //! without reading the long values, of which a group may have gigabytes.
 //!
 //! In place of the value, a head has the 4-byte checksum of the whole change. Earlier versions ignore those bytes, and write heads
@@ -30,7 +32,7 @@ pub(crate) struct Head {
 }
 
 impl Head {
-    /// Decodes a row of `revisions`, which is either a head or a whole short change.
+    /// Decodes a row of the `revisions` table, which is either a head or a whole short change.
     pub fn decode(row: &Bytes) -> Option<Self> {
         let (bytes, encoded_change) = match whole_change_bytes(row) {
             Some(bytes) => (bytes, row.slice(HEADER_BYTES..)),
@@ -68,7 +70,7 @@ pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
     Some((head.freeze(), value))
 }
 
-/// Whether this row of `revisions` lacks its value.
+/// Whether this row of the `revisions` table is a head, as opposed to a whole change.
 pub(crate) fn is_head(row: &[u8]) -> bool {
     row.first() == Some(&KIND_HEAD)
 }
@@ -84,7 +86,7 @@ pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
     is_intact.then_some(change)
 }
 
-/// Returns the size of the whole change that a head records, or `None` if the row is not a head.
+/// Returns the size of the whole change, as stored in its head. Returns `None` if the row is not a head.
 fn whole_change_bytes(row: &[u8]) -> Option<usize> {
     let is_head = is_head(row);
     is_head.then(|| usize::try_from(u32_at(row, 1)?).ok())?
@@ -109,32 +111,32 @@ mod tests {
     }
 
     #[test]
-    fn long_changes_come_back_as_they_were() {
+    fn long_change_survives_split_and_join() {
         for value_bytes in [MAX_INLINE_BYTES, 2 << 20] {
             let (previous, kv) = change(value_bytes, 2);
             let whole = encode_change(previous, &kv);
             let (head, value) = split_change(&whole).unwrap();
             assert!(is_head(&head) && head.len() < 64 && value == kv.value);
-            let known = Head::decode(&head).unwrap();
-            assert_eq!((known.previous, known.bytes), (previous, whole.len()));
-            assert_eq!(known.checksum, Some(checksum(&whole)));
-            assert_eq!((known.kv.lease, known.kv.version), (5, 2));
+            let decoded = Head::decode(&head).unwrap();
+            assert_eq!((decoded.previous, decoded.bytes), (previous, whole.len()));
+            assert_eq!(decoded.checksum, Some(checksum(&whole)));
+            assert_eq!((decoded.kv.lease, decoded.kv.version), (5, 2));
             assert_eq!(join_change(&head, value), Some(whole));
         }
     }
 
     #[test]
-    fn short_changes_are_whole() {
+    fn short_change_is_not_split() {
         let (previous, kv) = change(100, 2);
         let whole = encode_change(previous, &kv);
         assert_eq!(split_change(&whole), None);
         assert!(!is_head(&whole));
-        let known = Head::decode(&whole).unwrap();
-        assert_eq!((known.kv, known.bytes), (kv, whole.len()));
+        let decoded = Head::decode(&whole).unwrap();
+        assert_eq!((decoded.kv, decoded.bytes), (kv, whole.len()));
     }
 
     #[test]
-    fn parts_that_do_not_belong_together_are_no_change() {
+    fn mismatched_or_truncated_parts_are_rejected() {
         let (previous, kv) = change(5000, 2);
         let (head, value) = split_change(&encode_change(previous, &kv)).unwrap();
         assert_eq!(join_change(&head, value.slice(1..)), None);

@@ -3,10 +3,12 @@
 //! Without it: 1. a client sends malformed calls, calls for no group, or bare HTTP/2 frames; 2. none of them reaches a group's
 //! rate limit; 3. they keep the node's threads busy, and all groups wait.
 //!
-//! Each connection has a credit balance. Frames and calls of those kinds lower it, and calls that are charged to a group raise
-//! it. A connection with a negative balance is not read until the deficit is covered, either by its address's rate limit, which
-//! equals that of a busy group, or by the connection's own slow refill. An abuser behind the same address can therefore delay a
-//! well-behaved connection only briefly. A new connection is charged before its handshake ([`ConnectionRate`]).
+//! Each connection has a credit balance, which is counted in HTTP/2 frames. Frames and calls of those kinds lower it. Calls that
+//! are charged to a group raise it. A connection with a negative balance is not read until one of two sources covers the deficit:
+//! - The rate limit of the client's address, which equals that of a busy group.
+//! - The connection's own slow refill. An abuser at the same address can therefore delay a well-behaved connection only briefly.
+//!
+//! An address is also charged for each new connection, before the handshake ([`ConnectionRate`]).
 //!
 //! `docs/internals/admission.md#addresses` lists the cost of each kind of work, and how long a new connection waits.
 
@@ -27,14 +29,14 @@ use super::frames::{DATA, Scanner};
 use super::rate::AddressLane;
 use super::{Cost, Tenants};
 
-/// Frames per request unit. Balances are counted in frames.
+/// The number of frames that cost one request unit, the unit in which rate limits are counted (see [`Cost`]).
 const UNIT_FRAMES: u32 = 16;
 /// One request unit (see [`Cost`]), as an amount of balance.
 const UNIT: i64 = UNIT_FRAMES as i64;
 /// The balance of a new connection.
 const INITIAL_BALANCE: i64 = 64 * UNIT;
-/// The balance of a new connection whose address is throttled for opening too many. With the usual initial balance, each new
-/// connection would bring more credit than it costs.
+/// The balance of a new connection whose address is throttled for opening too many connections. With the usual initial balance,
+/// each new connection would bring more credit than it costs.
 const THROTTLED_BALANCE: i64 = 4 * UNIT;
 /// Upper bound for a balance. It is large because the frames of many calls arrive before the first call completes.
 const MAX_BALANCE: i64 = 1024 * UNIT;
@@ -49,8 +51,8 @@ const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 const CONTROL_BYTES_PER_FRAME: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES_PER_FRAME: usize = 16 << 10;
-/// For this many message bytes that were charged to a group, up to one frame of decoding time is refunded to the connection. The
-/// refund is thus at most half of the group's charge.
+/// Limits the refund of decoding time to one frame for this many message bytes that were charged to a group. The refund is thus at
+/// most half of the group's charge.
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of served data for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
@@ -70,10 +72,11 @@ fn time_to_frames(time: Duration) -> i64 {
 
 /// Charges an address for each new connection.
 pub(crate) struct ConnectionRate {
-    /// The owner of each address's rate limit.
+    /// The rate limits of all groups and client addresses.
     tenants: Arc<Tenants>,
     /// The cost of one connection, in request units.
     units: u32,
+    /// The address's wait queue for this kind of connection. Each port has its own.
     lane: AddressLane,
 }
 
@@ -223,7 +226,7 @@ pub(crate) struct FrameLimiter {
     balance: Arc<FrameCredit>,
     frames: FrameCounter,
     from: IpAddr,
-    /// The owner of each address's rate limit.
+    /// The rate limits of all groups and client addresses.
     tenants: Arc<Tenants>,
     /// The time up to which the periodic refill was credited.
     refilled_at: Instant,
@@ -322,17 +325,17 @@ mod tests {
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0opaque!!";
     const FROM: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn meter(tenants: &Arc<Tenants>) -> FrameLimiter {
+    fn limiter(tenants: &Arc<Tenants>) -> FrameLimiter {
         FrameLimiter::new(Arc::default(), Some(0), FROM, Arc::clone(tenants))
     }
 
-    fn is_read(meter: &mut FrameLimiter) -> bool {
+    fn may_read(limiter: &mut FrameLimiter) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
-        meter.poll_paid(&mut cx).is_ready()
+        limiter.poll_paid(&mut cx).is_ready()
     }
 
     #[test]
-    fn frames_are_found_however_their_bytes_are_cut() {
+    fn frame_count_does_not_depend_on_chunk_size() {
         let data = [b"\0\x04\0\0\0\0\0\0\x01", &[6; 1024][..]].concat();
         let headers = [b"\0\x04\0\x01\0\0\0\0\x01", &[6; 1024][..]].concat();
         let empty = b"\0\0\0\0\x01\0\0\0\x01";
@@ -341,90 +344,91 @@ mod tests {
             let mut frames =
                 FrameLimiter::new(Arc::default(), Some(7), FROM, Arc::default()).frames;
             let counted: usize = bytes.chunks(size).map(|part| frames.count(part)).sum();
+            // Each frame counts once, and the 1024 bytes of headers count as four more.
             assert_eq!(counted, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
         }
     }
 
     #[tokio::test]
-    async fn a_flood_waits_and_a_sound_connection_of_its_address_does_not() {
+    async fn flood_does_not_delay_a_well_behaved_connection_at_the_same_address() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(1);
         let floods: [fn(&mut FrameLimiter); 3] = [
-            |meter| meter.count(&PING.repeat(4000)),
-            |meter| (0..200).for_each(|_| meter.balance.on_call(0, Outcome::Failed)),
-            |meter| meter.balance.on_call(4 << 20, Outcome::Rejected),
+            |limiter| limiter.count(&PING.repeat(4000)),
+            |limiter| (0..200).for_each(|_| limiter.balance.on_call(0, Outcome::Failed)),
+            |limiter| limiter.balance.on_call(4 << 20, Outcome::Rejected),
         ];
         for flood in floods {
-            let mut meter = meter(&tenants);
-            (0..3).for_each(|_| flood(&mut meter));
-            assert!(!is_read(&mut meter));
+            let mut limiter = limiter(&tenants);
+            (0..3).for_each(|_| flood(&mut limiter));
+            assert!(!may_read(&mut limiter));
         }
-        let mut sound = meter(&tenants);
+        let mut well_behaved = limiter(&tenants);
         for call in 0..100_000 {
-            sound.count(&PING.repeat(4));
-            assert!(is_read(&mut sound));
+            well_behaved.count(&PING.repeat(4));
+            assert!(may_read(&mut well_behaved));
             let outcome = match call % 4 {
                 0 => Outcome::of_failure(Code::Unavailable),
                 _ => Outcome::Paid,
             };
-            sound
+            well_behaved
                 .balance
                 .on_call(if call % 4 == 0 { 1 << 20 } else { 0 }, outcome);
         }
     }
 
     #[tokio::test]
-    async fn a_small_deficit_does_not_wait_for_the_debts_of_its_neighbours() {
+    async fn refill_covers_a_small_deficit_while_the_address_is_blocked() {
         let tenants = Arc::<Tenants>::default();
         let address = tenants.of_address(FROM);
         address.set_quota(1);
         address.charge_address(AddressLane::Traffic, Cost::of_units(2));
-        let _neighbours_turn = address.wait_by_index(AddressLane::Traffic as usize).await;
-        let mut meter = meter(&tenants);
-        meter.count(&PING.repeat(1030));
-        let paid = std::future::poll_fn(|cx| meter.poll_paid(cx));
+        let _queue_guard = address.wait_by_index(AddressLane::Traffic as usize).await;
+        let mut limiter = limiter(&tenants);
+        limiter.count(&PING.repeat(1030));
+        let paid = std::future::poll_fn(|cx| limiter.poll_paid(cx));
         assert!(timeout(Duration::from_secs(60), paid).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_connection_that_had_to_wait_begins_with_little() {
+    async fn throttled_connection_starts_with_a_low_balance() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(400);
-        let toll = ConnectionRate::of_api(Arc::clone(&tenants));
-        assert!(!toll.pay(FROM).await);
+        let rate = ConnectionRate::of_api(Arc::clone(&tenants));
+        assert!(!rate.pay(FROM).await);
         tenants
             .of_address(FROM)
             .charge_address(AddressLane::ApiConnections, Cost::of_units(800));
-        let throttled = async { while !toll.pay(FROM).await {} };
+        let throttled = async { while !rate.pay(FROM).await {} };
         assert!(timeout(Duration::from_secs(60), throttled).await.is_ok());
-        let mut meter = meter(&tenants);
-        meter.balance.on_throttled();
-        meter.count(&PING.repeat(1000));
-        assert!(meter.deficit().is_some());
+        let mut limiter = limiter(&tenants);
+        limiter.balance.on_throttled();
+        limiter.count(&PING.repeat(1000));
+        assert!(limiter.deficit().is_some());
     }
 
     #[tokio::test]
-    async fn a_probe_does_not_wait_behind_the_connections_of_the_api() {
+    async fn metrics_connections_do_not_wait_behind_api_connections() {
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(FROM).set_quota(1);
-        let is_paid = |toll: ConnectionRate| {
+        let is_paid = |rate: ConnectionRate| {
             let mut cx = Context::from_waker(Waker::noop());
-            std::pin::pin!(toll.pay(FROM)).poll(&mut cx).is_ready()
+            std::pin::pin!(rate.pay(FROM)).poll(&mut cx).is_ready()
         };
         while is_paid(ConnectionRate::of_api(Arc::clone(&tenants))) {}
         assert!(is_paid(ConnectionRate::of_metrics(tenants)));
     }
 
     #[test]
-    fn a_connection_saves_only_so_much() {
-        let mut meter = meter(&Arc::default());
-        (0..100_000).for_each(|_| meter.balance.on_call(0, Outcome::Paid));
-        meter.count(&PING.repeat(20_000));
-        assert!(meter.deficit().is_some());
+    fn balance_has_an_upper_bound() {
+        let mut limiter = limiter(&Arc::default());
+        (0..100_000).for_each(|_| limiter.balance.on_call(0, Outcome::Paid));
+        limiter.count(&PING.repeat(20_000));
+        assert!(limiter.deficit().is_some());
     }
 
     #[test]
-    fn an_address_pays_only_for_the_json_that_no_group_pays_for() {
+    fn address_is_charged_only_for_json_that_is_not_charged_to_a_group() {
         const VALUE_BYTES: usize = 512 << 10;
         for (outcome, decoded, is_free) in [
             (Outcome::Paid, VALUE_BYTES, true),
@@ -432,18 +436,18 @@ mod tests {
             (Outcome::Rejected, VALUE_BYTES, false),
         ] {
             let usage = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).new_usage(FROM);
-            let mut meter =
+            let mut limiter =
                 FrameLimiter::new(Arc::clone(&usage.balance), None, FROM, Arc::default());
             let (packet, mut lowest) = ([b'x'; 1300], 0);
             for _ in 0..10 {
                 let call = usage.open(Method::of("/etcdserverpb.KV/Put"));
                 for at in (0..VALUE_BYTES * 4 / 3).step_by(packet.len()) {
-                    meter.count(&packet);
+                    limiter.count(&packet);
                     call.balance().on_http1_body(at..at + packet.len());
                     assert!(call.try_reserve_if_large(at));
                 }
                 call.on_decoding(Duration::from_millis(4), decoded);
-                lowest = lowest.min(meter.balance.0.load(Relaxed));
+                lowest = lowest.min(limiter.balance.0.load(Relaxed));
                 call.set_outcome(outcome);
             }
             assert_eq!(lowest == 0, is_free, "{outcome:?}, {decoded}: {lowest}");

@@ -6,8 +6,7 @@
 //! A call with a single request is passed on only when the client has ended its stream. A decoded message can be fifty times as
 //! large as its encoding, so it must not stay in memory while the node waits for the client.
 //!
-//! A connection's balance is the credit that limits its frames (see [`super::address`]). A slot is a call's place in the budget
-//! of open calls.
+//! This module also updates the connection's *balance*, the credit that limits its rate of frames (see [`super::address`]).
 
 mod gzip;
 mod read_ahead;
@@ -123,7 +122,7 @@ impl Framing {
 }
 
 impl RequestBody {
-    /// Wraps a request's body for accounting. Fails if the call has no slot, or if its headers exceed the memory budget.
+    /// Wraps a request's body for accounting. Fails if too many calls are open, or if the headers exceed the memory budget.
     pub fn of(
         request: Request<Either<Incoming, tonic::body::Body>>,
         method: Method,
@@ -182,6 +181,7 @@ impl RequestBody {
 
     /// Ready with an error when the client has taken too long to send a message.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+        // A stream may be idle between two messages.
         if self.method.has_request_stream() && self.framing.received == 0 {
             return Poll::Pending;
         }
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_found_however_their_bytes_are_cut() {
+    fn message_boundaries_do_not_depend_on_chunk_size() {
         let bytes = b"\0\0\0\0\x04four\0\0\0\0\0\0\0\0\0\x09ni";
         for size in 1..=bytes.len() {
             let mut framing = Framing::default();

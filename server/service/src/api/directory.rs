@@ -2,7 +2,7 @@
 //!
 //! Any node accepts these calls, and passes them to the directory's leader.
 //!
-//! An [`Order`] is a command for the directory's leader. The `agent` is the part of this node that communicates with that leader.
+//! An [`Order`] is a command for the directory's leader. The `agent` field is this node's client for that leader.
 
 use std::sync::Arc;
 

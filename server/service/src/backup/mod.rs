@@ -1,7 +1,11 @@
 //! The continuous backup on one node: it uploads ("ships") the groups that the node leads to a bucket.
 //!
-//! Each such group has a [`feed`], which uploads whole copies (bases) and later changes (slices).
-//! No write waits for this module, and nothing is queued for it. An upload reads the group's own history.
+//! Each such group has an upload task, its [`feed`]. The feed uploads a full copy of the group (a *base*), and then the later
+//! changes in batches (*slices*). No write waits for this module, and nothing is queued for it: a feed reads the group's history.
+//!
+//! The node also uploads two other kinds of object:
+//! - The [`records`] of the *directory*, which is the Raft group that lists all nodes and groups.
+//! - A periodic [`heartbeat`], which states up to which time each group's backup is complete.
 
 mod duties;
 mod feed;
@@ -48,12 +52,13 @@ use crate::spawning::SpawnBoxed;
 const MAX_UPLOADS: usize = 16;
 /// The maximum number of concurrent long operations: bases of large groups, and deletions of old objects.
 const MAX_LARGE_TRANSFERS: usize = 2;
-/// The maximum number of concurrent overdue slices of large groups. After an outage, more could all time out on a slow link.
+/// The maximum number of concurrent uploads of overdue slices of large groups.
+/// After an outage, a higher number could make all of them time out on a slow link.
 const MAX_BACKLOGS: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader waits for a quorum to confirm it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Revisions are sampled this long before each full second, because operators ask to restore to full seconds.
+/// Revisions are sampled this long before each full second, because operators usually give a restore's time in whole seconds.
 const SAMPLE_LEAD_TIME: Duration = Duration::from_millis(50);
 /// How long a stopping node may take for its final uploads.
 const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,20 +79,21 @@ enum Trigger {
     Stop,
 }
 
-/// Runs the uploads of this node: the groups that it leads, the records of the directory (the group that lists all groups), and its
-/// backup heartbeats.
+/// Runs all uploads of this node: the groups that it leads, the directory's records, and the backup heartbeats.
 pub(crate) struct Shipper {
     node: NodeParts,
     settings: BackupSettings,
     bucket: Arc<Bucket>,
+    /// The feed of each group, and the handle of its task.
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
-    /// The state of the groups when the node began to stop. It is unset until then.
+    /// The node's leaderships and the groups' versions when the node began to stop. They decide which groups it must still upload.
     duties: OnceLock<Duties<Version>>,
     records: RecordsFeed,
+    /// Finds the group ids that the bucket already uses.
     ids: ids::Ids,
     /// Postpones deletions after a start, or after a jump of the wall clock.
     hold: Mutex<Hold>,
-    /// The contents of the next backup heartbeat, an object that states up to which time each group's backup is complete.
+    /// The contents of the next backup heartbeat.
     known: Mutex<Heartbeats>,
     /// The last backup heartbeat that was uploaded.
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
@@ -124,7 +130,8 @@ pub(crate) struct Shipping {
 
 impl Shipping {
     /// Starts the task.
-    /// It waits until `clocks_compared` closes, because a machine's clock is most often wrong just after its boot.
+    /// The task waits until the node has compared its clock with its peers' (`clocks_compared` closes), because a machine's clock
+    /// is most often wrong just after its boot.
     pub fn start(
         shipper: Option<(Arc<Shipper>, Closer)>,
         clocks_compared: oneshot::Receiver<()>,
@@ -148,6 +155,7 @@ impl Shipping {
             return;
         };
         let machine = shipper.node.host.machine();
+        // `survey` lists all groups on this node.
         let version = |(group, _, _)| Some((group, shipper.version(group)?));
         shipper.duties.get_or_init(|| Duties {
             led: shipper.led(),
@@ -155,7 +163,7 @@ impl Shipping {
         });
     }
 
-    /// Uploads the remaining changes, within a bounded time. The node must acknowledge no more writes.
+    /// Uploads the remaining changes, within a bounded time. The node must have stopped acknowledging writes.
     pub async fn finish(mut self) {
         drop(self.stop);
         self.task.join_next().await;
@@ -165,8 +173,8 @@ impl Shipping {
 /// The final uploads of the feeds that have ended.
 type FinalUploads = JoinSet<Result<(), Error>>;
 
-/// Sleeps until the wall clock is `lead_time` before a multiple of the period.
-/// Restarts and elections thus do not postpone daily work.
+/// Sleeps until `lead_time` before the next multiple of `period` on the wall clock.
+/// The schedule is fixed, so restarts and elections do not postpone daily work.
 async fn sleep_until_slot(period: Duration, lead_time: Duration) {
     let period = millis(period).max(1);
     sleep(Duration::from_millis(
@@ -201,6 +209,7 @@ impl Shipper {
     }
 
     /// The main loop. Once a second it updates the feeds, and samples each group's revision for restores to a point in time.
+    // Dropping `_closer` cancels all calls to the bucket that are still running.
     async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
         let (mut tasks, mut final_uploads) = (JoinSet::new(), JoinSet::new());
         tasks.spawn_boxed(Arc::clone(&self).send_heartbeats());
@@ -210,6 +219,7 @@ impl Shipper {
             while tasks.try_join_next().is_some() {}
             while final_uploads.try_join_next().is_some() {}
             self.follow_leadership(&mut tasks, &mut final_uploads);
+            // The result is not needed here. The call detects jumps of the wall clock.
             self.remaining_deletion_delay();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, (feed, _)) in &*self.feeds.lock() {
@@ -230,12 +240,15 @@ impl Shipper {
 
     /// Runs the final uploads of a stopping node. Returns whether all of them have succeeded.
     async fn finish(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
+        // `own_position` is `None` while this node has no records of the directory.
         let is_synced =
             self.own_position().is_some() && self.sync_records(Trigger::Stop).await.is_ok();
+        // No group may be uploaded until the node has compared its records with those in the bucket.
         if !is_synced && self.records.newest.borrow().is_none() {
             return self.feeds.lock().is_empty();
         }
-        // Changed groups go first: peers that have just stopped can leave this node more groups than it can list in time.
+        // Changed groups are uploaded first. This node may have just taken over many groups from stopping peers, and may lack
+        // the time to check the backup of each.
         let feeds = self.feeds.lock().clone().into_iter();
         let (unchanged, changed): (Vec<_>, Vec<_>) =
             feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
@@ -300,10 +313,12 @@ impl Shipper {
         };
     }
 
+    /// Returns the current version of a group's data, which shows whether the group has changed.
     fn version(&self, group: GroupId) -> Option<Version> {
         self.node.host.machine().version_now(group)
     }
 
+    /// Returns the groups that this node leads, each with its term.
     fn led(&self) -> Led {
         let events = &self.node.events;
         let with_term = |group| Some((group, events.term(group)?));
@@ -354,7 +369,7 @@ impl Shipper {
         }
     }
 
-    /// Runs `work` with the bucket, on a thread that may block. The node must be enrolled.
+    /// Runs `work` with the bucket, on a thread that may block. The node must be enrolled (registered in the directory).
     async fn work<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Archive) -> Result<T, Error> + Send + 'static,
@@ -369,7 +384,7 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Deletes an upload whose group was purged meanwhile. Such an upload would otherwise undo `backup forget`.
+    /// Deletes an upload whose group was purged (deleted for good) meanwhile. The upload would otherwise undo `backup forget`.
     fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
         let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
         if backend.catalog().group(group).is_none_or(is_backed_up) {
@@ -387,13 +402,14 @@ impl Shipper {
         }
     }
 
-    /// Serves `backup now` on an enrolled node.
+    /// Serves `backup now` on an enrolled node. The response omits the groups that this node cannot upload at the moment.
     pub async fn back_up(self: &Arc<Self>, request: BackUpRequest) -> BackUpResponse {
         let trigger = if request.is_base {
             Trigger::RequestForBase
         } else {
             Trigger::Request
         };
+        // `open` reads the directory's records from the bucket, unless the node has done so already.
         let (started_at, opened) = (Time::now(), &self.open().await);
         let outcomes = request.group_ids.into_iter().map(|group_id| async move {
             let group = GroupId(group_id);
@@ -414,11 +430,13 @@ impl Shipper {
                     shipped.transpose()?.map_err(text)
                 }
                 (Ok(()), None) => {
+                    // The group has no feed yet. The main loop creates one.
                     self.wake.notify_one();
                     return None;
                 }
             };
-            // The read index has shown that no other leader had accepted a write.
+            // The read index has confirmed this node's leadership, so the upload has every write from before `started_at`.
+            // The next heartbeat reports that in the group's entry (its "claim").
             if let (Ok(_), Some(claim)) = (&shipped, self.known.lock().claims.get_mut(&group_id)) {
                 claim.complete_millis = claim.complete_millis.max(started_at.0);
             }

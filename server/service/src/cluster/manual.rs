@@ -1,9 +1,10 @@
-//! Keeps the directory's records in step when an operator starts or changes groups manually, without the planner.
+//! Updates the cluster's metadata when an operator starts or changes groups manually.
 //!
-//! A node without a directory has no records to check or update.
+//! The metadata is stored in the *directory*, a Raft group with one record for each node and each group. A node changes a record by
+//! submitting an [`Order`] to the directory's leader. A node without a directory has no records to check or update.
 //!
-//! The directory is the group that holds a record of each node and each group. Its planner chooses the members of each group that
-//! is not pinned. An order is a request to the directory's leader.
+//! The directory's planner normally chooses the members of each group. A manual change *pins* the group, which makes the planner
+//! leave its members alone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,6 +25,7 @@ use crate::groups::convert::role_of;
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Agent {
+    /// Fails if this node is still waiting to be enrolled (registered in the directory).
     fn check_not_joining(&self) -> Result<(), Status> {
         if self.is_joining() {
             return Err(Status::failed_precondition(
@@ -36,7 +38,7 @@ impl Agent {
     /// Checks that a group may be bootstrapped or imported here. It consults only the local copy of the records.
     pub fn check_new(&self, group: GroupId) -> Result<(), Status> {
         if self.node.events.term(group).is_some() {
-            return Ok(()); // a repeated call
+            return Ok(()); // the group already has a replica here, so the call is a retry
         }
         self.check_not_joining()?;
         if self.is_enrolled() && group.0 >= FIRST_GROUP_ID {
@@ -71,6 +73,7 @@ impl Agent {
         group: GroupId,
         membership: &Membership,
     ) -> Result<(), Status> {
+        // A sighting describes a local replica to the directory.
         let group_description = self.sighting(group, membership);
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &group_description));
@@ -92,6 +95,7 @@ impl Agent {
     pub fn awaits_import(&self, group: GroupId) -> bool {
         (self.records().read().group(group.0)).is_some_and(|record| {
             record.state() == State::Creating
+                // `predecessor` is 0 unless the group is an import.
                 && record.predecessor != 0
                 && record.nodes == [self.id()]
         })
@@ -103,6 +107,7 @@ impl Agent {
         group: GroupId,
         request: UpdateGroupRequest,
     ) -> Result<(), Status> {
+        // Wait for a linearizable read, so that the membership below is current.
         self.node.gate.barrier(group, false).await?;
         let membership = self.node.events.membership(group).unwrap_or_default();
         let group_description = self.sighting(group, &membership);
@@ -127,8 +132,10 @@ impl Agent {
         Ok(())
     }
 
-    /// Pins a group before this node joins it, unless the node already has the wanted role. Fails while the node is an outcast: it
-    /// still has a replica that a quorum recovery has left out.
+    /// Pins a group before this node joins it, unless the node already has the wanted role.
+    ///
+    /// Fails while the node still has an old replica that a quorum recovery has excluded. The record lists such nodes as
+    /// `outcasts`.
     pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
         if (self.records().read().group(group.0))
             .is_some_and(|record| record.outcasts.contains(&self.id()))

@@ -1,8 +1,8 @@
-//! Makes the directory (the group that lists all groups) skip the group ids that it may have assigned before a rollback of its
-//! disks.
+//! Prevents the reuse of group ids after a rollback of the cluster's disks.
 //!
-//! Otherwise: 1. all volumes are set back to earlier copies; 2. a new tenant gets the id of one that the rollback has
-//! dropped; 3. the two share a folder in the backup bucket, and each one's certificates open the other's data.
+//! The directory (the Raft group that lists all groups) assigns the ids. It skips those that it may have assigned before a
+//! rollback. Otherwise: 1. all volumes are reset to earlier copies, so the directory forgets a group; 2. a new group gets the same
+//! id; 3. the two share a folder in the backup bucket, and the client certificates of each give access to the other's data.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -18,7 +18,7 @@ use crate::groups::{Backend, NodeParts};
 /// The number is random, because the directory may also have skipped ids before the rollback.
 const RANDOM_SKIP_RANGE: Range<u32> = 100_000..1_100_000;
 
-/// A source, independent of the node's disk, of the ids that the directory has assigned.
+/// Finds the ids that the directory may have assigned, without relying on the node's disk.
 pub(crate) trait UsedIds: Send + Sync {
     /// Returns the id from which on all ids are unused. `next` is the next id according to the directory's own records.
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32>;
@@ -29,7 +29,7 @@ pub(crate) fn skip_blindly(next: u32) -> u32 {
     next.saturating_add(rand::random_range(RANDOM_SKIP_RANGE))
 }
 
-/// Skips ids once in each process, for a node without a bucket. Any start may be a start on an earlier copy of the disk.
+/// Skips ids once in each process, for a node without a bucket. The node cannot tell whether its disk was rolled back.
 #[derive(Default)]
 struct RandomSkip(OnceLock<u32>);
 
@@ -39,8 +39,8 @@ impl UsedIds for RandomSkip {
     }
 }
 
-/// Returns the source for a node without a bucket.
-/// Such a node needs one only with TLS, because tenants' certificates are then the only place where a lost id survives.
+/// Returns the [`UsedIds`] of a node without a bucket, if it needs one.
+/// It needs one only with TLS, because client certificates are then the only place where a forgotten id survives.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
         Some(Arc::new(RandomSkip::default()))
@@ -50,7 +50,7 @@ pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
 }
 
 impl Agent {
-    /// Returns a request that raises the next group id, if `order` may assign an id and ids must be skipped first.
+    /// Returns a command that raises the next group id, if one must precede `order`. An [`Order`] is a command to the directory.
     pub(super) async fn skip_before(&self, order: &Order) -> Option<Order> {
         let assigns_id = matches!(
             order,

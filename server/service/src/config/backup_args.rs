@@ -1,4 +1,4 @@
-//! The arguments of the continuous backup. `serve` shares those of the bucket with the commands that read it.
+//! The flags of the continuous backup. The flags that open the bucket are shared by `serve` and the commands that read a backup.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -58,7 +58,7 @@ pub struct AccessArgs {
 }
 
 impl AccessArgs {
-    /// Fills in the settings that the flags lack from a configuration file of `serve`.
+    /// Reads the configuration file of `serve` at `path`, and uses its values for the flags that were not given.
     pub fn or_from(self, path: &Path) -> Result<Self, ConfigError> {
         let command = with_all_flags(Command::new("multiraft serve"));
         let mut fields = file::read(path, &command.get_arguments().collect::<Vec<_>>())?;

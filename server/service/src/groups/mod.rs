@@ -1,7 +1,7 @@
 //! The groups of this node, as request handlers see them.
 //!
-//! Each request to a group passes the [`gate`], which finds the group ([`route`]), applies the admission checks, and proposes
-//! or reads through a [`Backend`]. [`local`] is the backend of a running node, and [`events`] tracks its groups and peers.
+//! Each request to a group enters through the [`gate`]. The gate finds the group ([`route`]), applies rate and memory limits, and
+//! proposes or reads through a [`Backend`]. [`local`] is the backend of a running node. [`events`] tracks its groups and peers.
 
 pub mod backend;
 pub(crate) mod binding;

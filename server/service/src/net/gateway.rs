@@ -3,8 +3,8 @@
 //! A request is converted to gRPC before the dispatcher sees it, and the response is converted to JSON as the last step. A call
 //! thus passes the same routing, authorization, limits, audit and metrics in both forms.
 //!
-//! The gateway follows etcd's in the details. An empty body means `{}`, the content type is ignored, and a watch continues after
-//! its request body has ended. An error before the first response message sets the HTTP status that corresponds to its gRPC code.
+//! The details match etcd's gateway: an empty body means `{}`, the content type is ignored, and a watch continues after its
+//! request body has ended. An error before the first response message sets the HTTP status that corresponds to its gRPC code.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -151,6 +151,7 @@ impl Endpoint {
             let mut piece = String::new();
             writer.write(&mut piece, PIECE_BYTES)?;
             Ok::<_, Status>((
+                // The piece keeps `frames` alive, so the response's memory stays reserved until the client has read it.
                 attach_guard(piece.into(), Arc::clone(&frames)),
                 writer.is_done(),
             ))
@@ -216,6 +217,7 @@ impl JsonRequestReader {
             let started_at = Instant::now();
             let message = self.requests.next_message();
             let decoded_bytes = message.iter().flatten().map(Bytes::len).sum();
+            // The decoding time counts toward the connection's rate limit.
             self.call.on_decoding(started_at.elapsed(), decoded_bytes);
             if let Some(message) = message? {
                 self.needs_message = false;
@@ -237,7 +239,7 @@ impl JsonRequestReader {
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             let data = frame.into_data().unwrap_or_default();
-            // The connection's rate limit has charged these bytes as headers. Refund the difference.
+            // The connection's rate limit has charged these bytes at the higher price of headers. Refund the difference.
             if let Some(bytes) = &mut self.http1_bytes {
                 self.call
                     .balance()
@@ -249,6 +251,7 @@ impl JsonRequestReader {
                 return Err(BackendError::Busy.into());
             }
         }
+        // A prefix of zeros is an empty gRPC message, which corresponds to `{}`.
         let empty = Bytes::from_static(&[0; PREFIX_BYTES]);
         Ok(std::mem::take(&mut self.needs_message).then_some(empty))
     }
@@ -264,8 +267,7 @@ struct ResponseReader {
 /// Bytes that were read from a gRPC response.
 struct Received {
     message: Bytes,
-    /// The original frames. They carry the reservations in the group's and the connection's budgets, so they live
-    /// as long as the JSON.
+    /// The original frames. Dropping them releases the response's memory reservation, so they must live as long as the JSON.
     frames: Vec<Bytes>,
 }
 

@@ -1,17 +1,19 @@
-//! Runs a node with `--wait-for-cluster` and an empty disk, until the cluster gives it an id or it creates that cluster.
+//! Runs a node that was started with `--wait-for-cluster` and an empty disk, until it has a node id.
 //!
-//! Such a node has only a seat: a machine's fixed number, under which each new disk gets a new node id.
-//! It has no log and no transport yet. Its metrics port serves the health probes, and its Raft port serves one request:
+//! Such a node knows only its *seat*, which is the fixed number of its machine. Each new disk in a seat gets a new node id. The
+//! node gets its id in one of two ways:
+//! - An existing cluster assigns it.
+//! - An operator tells this node to create ("found") the cluster. That *order* is a file in the data directory.
+//!
+//! The node has no log and no transport yet. Its metrics port serves the health probes, and its Raft port serves one request:
 //! ```text
 //! REQUEST ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
 //! ```
-//! A candidate is a seat that has an operator's order to create ("found") the cluster. The exchange is not authenticated.
-//! It only keeps two seats from both creating one: a cluster is created only on an operator's order, which is a file in the data
-//! directory.
+//! `is_candidate` says that the node has an order. It is unrelated to Raft's candidates. The exchange only keeps two nodes from
+//! both creating a cluster. It is not authenticated, because a node never creates a cluster without an order.
 //!
-//! The seat also asks the addresses of `--join-any`, and an enrolled node there enrols it. The cluster may exist although all
-//! seats of `--join` are empty, because they may all have lost their disks. A name in `--join-any` that does not resolve is
-//! skipped.
+//! The node contacts the addresses of `--join` and of `--join-any`. The second set matters if all nodes of `--join` have lost their
+//! disks: the cluster then still exists on other nodes. A name in `--join-any` that does not resolve is skipped.
 
 use std::convert::Infallible;
 use std::io;
@@ -58,7 +60,7 @@ pub(super) async fn wait_for_id(
     let (config, seat) = (&settings.config, own.node.get());
     let files = SeatFiles(&config.data_dir);
     // An accepted order is still valid after a restart.
-    // No other seat can have created a cluster meanwhile, because this one has not responded.
+    // No other node can have created a cluster meanwhile, because that needs a response from this node.
     if files.accepted()?.is_some() {
         return Ok(own.node);
     }
@@ -74,6 +76,7 @@ pub(super) async fn wait_for_id(
         None => None,
     };
     multiraft_logdb::create_private_dir(&config.data_dir)?;
+    // `explain` writes a file that tells the operator why the cluster has not been created yet.
     files.explain(settings, NO_RESPONSE)?;
     let is_candidate = AtomicBool::new(false);
     tokio::select! {
@@ -91,6 +94,7 @@ async fn ask_for_id(
 ) -> Result<NodeId, NodeError> {
     let mut attempts = 0;
     loop {
+        // A timeout yields 0, which is not a valid node id.
         let response = timeout(ID_TIMEOUT, id_for_seat(own, settings))
             .await
             .unwrap_or(Ok(0));
@@ -126,14 +130,16 @@ async fn accept_order(
             continue;
         };
         let (join_count, join) = (settings.join.len(), contacts(settings).await);
+        // `founding` decides from the responses of all addresses whether this node may create the cluster.
         match founding(seat, join_count, &join_all(join.iter().map(ask_seat)).await) {
+            // This node creates the cluster. `own` is the index of its own address.
             Founding::Found(own) => {
                 if files.take_order()? {
                     request.host.clone_from(&join[own].host);
                     return files.accept(&request);
                 }
             }
-            // A candidate with a lower seat number creates the cluster, so this order is dropped.
+            // Another node with an order and a lower seat number creates the cluster, so this order is dropped.
             Founding::Yield => drop(files.take_order()?),
             Founding::Await(other) => files.explain(
                 settings,

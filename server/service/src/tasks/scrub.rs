@@ -1,5 +1,6 @@
-//! Runs the store's scrub (a background check of all its files), and reports each replica with corrupt files. The engine then
-//! replaces ("refills") its state.
+//! Runs the store's scrub, which is a background check of all its files.
+//!
+//! Each replica with corrupt files is reported to the engine, which then replaces ("refills") the replica's state.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ pub(crate) async fn run<B: Backend>(backend: Arc<B>, interval: Duration) {
         return;
     }
     backend.machine().begin_scrub(interval);
-    // Damage is reported only while a leader can send a new state. The replica's intact keys may otherwise be the last copy.
+    // Damage is reported only while a leader can send a snapshot. Without a leader, this replica may have the last copy of its
+    // intact keys.
     let can_refill = |group| backend.has_leader(group) && backend.check_local(group).is_ok();
     loop {
         tokio::time::sleep(PERIOD).await;

@@ -68,7 +68,7 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
 
 pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
-    // If the cluster has a directory (a metadata group), the joining node and the other members must all be registered in it.
+    // If the cluster has a metadata group, register the joining node and the other members in it.
     adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
@@ -89,6 +89,7 @@ pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
         groups::check_not_last(&client, group_id).await?;
     }
     consent::ask(
+        // `None` selects the node that the client is connected to.
         "leave",
         &consent::removal_risks(&client, group_id, None).await,
     )?;

@@ -1,4 +1,4 @@
-//! The flags of `group import --from`, which connect to the live etcd that is imported.
+//! The flags of `group import --from`. They say how to connect to the live etcd whose data is imported.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,10 @@
-//! `v3electionpb.Election`: leader election among clients. A candidate leads until it resigns or its lease expires.
+//! `v3electionpb.Election`: etcd's leader election among clients, which is unrelated to Raft's elections.
 //!
-//! The [`Gate`] is the path to a group's log and state. A [`Binding`] ties a long call to the name by which its client chose the
-//! group, and `guard` ends the call if that name no longer refers to the group.
+//! Each campaigning client adds a key to a [`WaitQueue`]. The first client in the queue leads until it resigns or its lease
+//! expires.
+//!
+//! A call can wait for a long time, and its group may be renamed or replaced meanwhile. A [`Binding`] remembers the name by which
+//! the client chose the group. [`Binding::guard`] ends the call if that name no longer refers to the group.
 
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{
@@ -23,6 +26,7 @@ use crate::groups::gate::Gate;
 /// etcd's `Election` service.
 #[derive(Debug, Clone)]
 pub struct ElectionService<B> {
+    /// The path to each group's log and state.
     gate: Gate<B>,
 }
 
@@ -44,7 +48,7 @@ impl<B: Backend> ElectionService<B> {
         let name = request.into_inner().name;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let gate = self.gate.clone();
-        // The name is stored three times: in the queue, and in both ends of its key range.
+        // Reserve memory for three copies of the name: one in the queue, and one in each end of its key range.
         let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
         let reservation = reservation.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
@@ -78,6 +82,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Reply<ProclaimResponse> {
+        // `enter` finds the request's group and the caller's credentials.
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, entry) = entry_of(leader)?;
@@ -95,6 +100,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (header, first_entry) = queue.first().await?;
         let kv = Some(first_entry.ok_or_else(|| Status::unknown("election: no leader"))?);
         let header = Some(header);
+        // `answers` is the memory budget for responses that clients have not read yet.
         self.gate
             .answers()
             .reply(group, LeaderResponse { header, kv })
@@ -124,7 +130,7 @@ async fn observe<B: Backend>(
     sink: Sink<LeaderResponse>,
 ) -> Result<(), Status> {
     let group = binding.group;
-    // Notifies of each new revision of the group.
+    // This channel signals each new revision of the group.
     let mut revisions = gate.backend().machine().news(group);
     let mut last_sent_revision = 0;
     loop {

@@ -11,9 +11,9 @@
 //!
 //! Two further rules apply to the reading of the history:
 //! - A group's watchers that start in the past share one scan of the store. The scan alternates between the watcher that is
-//!   least behind and the one that is most behind, so a long scan delays no client that only resumes.
-//! - A stream sends no event beyond the dispatcher's position, the last revision that it has matched. All watchers of a stream
-//!   thus reach one common revision, which a progress notification can report.
+//!   least behind and the one that is most behind. A client that has missed only a few events thus does not wait for a long scan.
+//! - A stream sends no event beyond the last revision that the dispatcher has processed. All watchers of a stream thus reach one
+//!   common revision, which a progress notification can report.
 
 mod backlog;
 mod dispatcher;
@@ -88,7 +88,8 @@ impl<B: Backend> WatchService<B> {
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
-        // Wait until the replica can serve reads. Give up after one election without a leader, or if the stream must move.
+        // Wait until the replica can serve a serializable read. Give up after one election without a leader, or if the client
+        // should move to another member (`evicted`).
         let readiness = tokio::select! {
             biased;
             readiness = binding.gate.barrier_if_led(group, true) => readiness,
@@ -96,7 +97,7 @@ impl<B: Backend> WatchService<B> {
         };
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         readiness.map_err(|status| {
-            // etcd's client treats the text "no leader" as final, even if it did not require a leader.
+            // etcd's client does not retry after the text "no leader", even if it did not require a leader. Use another text.
             if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
             }

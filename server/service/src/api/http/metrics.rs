@@ -1,6 +1,7 @@
 //! The pages that Prometheus scrapes: the node's, and one for each group.
 //!
-//! The node's page includes etcd's series only for the default group, so the number of series does not grow with the groups.
+//! The node's page includes etcd's series only for the default group, which serves the clients that select no group. The number of
+//! series therefore does not grow with the number of groups.
 
 pub(crate) mod cluster;
 pub(crate) mod group;
@@ -39,7 +40,7 @@ use crate::telemetry::process;
 /// The media type of the metrics pages.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The minimum interval between two counts of the groups. It is also the timeout for a shard that hangs.
+/// How long the series that count the groups are cached. It is also the timeout for a query to the engine, which may hang.
 const COUNT_PERIOD: Duration = Duration::from_secs(2);
 
 /// The sources of all series on the metrics pages.
@@ -59,7 +60,7 @@ pub struct Metrics {
 impl Metrics {
     /// Returns the node's metrics page with the current values.
     pub async fn page(&self) -> Response {
-        let default = OptionFuture::from(self.default_group().map(|group| self.of_group(group)));
+        let default = OptionFuture::from(self.default_group().map(|group| self.group_series(group)));
         let etcd = default.await.flatten().map(|(etcd, _)| etcd);
         let mut calls = Registry::default();
         self.calls.register(&mut calls);
@@ -71,13 +72,14 @@ impl Metrics {
     fn default_group(&self) -> Option<GroupId> {
         let gate = &self.node.gate;
         let group = gate.find(gate.default_group().ok()?).ok()?;
+        // Only a group with a local replica has a term.
         self.node.events.term(group).map(|_| group)
     }
 
     /// Returns the page of one group. The node's own series describe all groups, so they are included only if
     /// `includes_node_series` is set.
     pub(crate) async fn group_page(&self, group: GroupId, includes_node_series: bool) -> Response {
-        let Some((etcd, counts)) = self.of_group(group).await else {
+        let Some((etcd, counts)) = self.group_series(group).await else {
             return (
                 StatusCode::NOT_FOUND,
                 format!("group {group} is not on this node\n"),
@@ -94,7 +96,7 @@ impl Metrics {
     }
 
     /// Returns a group's `etcd_*` series and its counters, or `None` if this node has no replica of it.
-    async fn of_group(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
+    async fn group_series(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
         let counts = self.node.gate.counts(group)?;
         let replica = timeout(COUNT_PERIOD, self.node.host.status(&[group]))
             .await
@@ -112,6 +114,7 @@ impl Metrics {
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= COUNT_PERIOD)
         {
+            // `survey` returns a summary of each local replica.
             let groups = timeout(COUNT_PERIOD, self.node.host.survey(&[])).await;
             let groups = groups
                 .map(|groups| self.groups(&groups))
@@ -129,9 +132,11 @@ impl Metrics {
 
     /// Serves a request on the metrics port.
     ///
-    /// A node is alive unless it needs a restart. It is ready while it serves or forwards calls, once it has caught up after its
-    /// start. `?group=` selects a group's metrics or health. Without it, `/health` reports on the default group if this node has
-    /// a replica of it, and otherwise on the node.
+    /// A node is alive unless it needs a restart. It is ready once it has caught up after its start, as long as it serves or
+    /// forwards calls.
+    ///
+    /// `?group=` selects a group's metrics or health. Without it, `/health` reports on the default group if this node has a replica
+    /// of it, and otherwise on the node.
     async fn respond(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
         let group_ref = crate::groups::route::group_in_query(uri);
@@ -146,7 +151,7 @@ impl Metrics {
                 return (StatusCode::NOT_FOUND, format!("{}\n", status.message())).into_response();
             }
         };
-        // A node that runs as an etcd member serves only one group.
+        // `sole_group` is set if the node runs as a plain etcd member, which serves only one group.
         let sole_group = gate.mode().sole_group();
         match (uri.path(), group.or(sole_group), self.default_group()) {
             ("/metrics", Some(group), _) => self.group_page(group, sole_group.is_some()).await,
@@ -191,7 +196,7 @@ impl Metrics {
             "Groups whose replica here knows no leader",
             &|summary| summary.leader.is_none().into(),
         );
-        // A resting group is a quiesced one.
+        // A resting group is idle, and has stopped its heartbeats.
         register_sum("groups_resting", "Groups without work", &|summary| {
             summary.is_resting.into()
         });
@@ -292,7 +297,7 @@ impl Metrics {
             ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
         );
         let usage = self.node.host.machine().usage();
-        // The groups that must stop growing because of this node's own memory.
+        // This node's memory status: its warning, and the groups that must stop growing (`stops`).
         let memory = self.node.gate.admission.growth.own();
         for (name, help, value) in [
             (

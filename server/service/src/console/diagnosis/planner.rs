@@ -1,4 +1,7 @@
-//! Diagnoses the directory (the group that lists all nodes and groups), its planner of replica moves, and its nodes.
+//! Builds the web console's list of problems with the directory, its planner, and the nodes that it lists.
+//!
+//! The directory is the Raft group that lists all nodes and groups. Its leader runs the planner, which moves replicas between
+//! nodes. Each [`Problem`] has a title, a cause, remedies, and a [`Health`] value that serves only as its severity.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,7 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     if survey.leader == 0 {
         problems.push(without_leader(directory, nodes));
     }
+    // `guarded_cells` lists the sets of nodes in which a mass failure has stopped the planner.
     if !survey.guarded_cells.is_empty() {
         problems.push(mass_failure(nodes));
     }
@@ -54,6 +58,7 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
 /// Returns the problem of a directory without a leader.
 pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
     let voters = directory
+        // The directory's own group record lists its voters.
         .catalog
         .directory()
         .map_or(&[][..], |own| &own.nodes);
@@ -94,8 +99,7 @@ pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
     )
 }
 
-/// Returns the problem of a planner that has stopped, because too many nodes of one cell (a set of nodes that share groups) are
-/// down.
+/// Returns the problem of a planner that has stopped, because too many nodes that share groups are down at once.
 fn mass_failure(nodes: &[Node]) -> Problem {
     problem(
         Health::NoLeader,
@@ -158,7 +162,7 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
 
 /// Returns the problem of a node that is down because its machine has lost its disk, and now runs under a newer node id.
 ///
-/// Both ids have the same seat, which is the machine's fixed number.
+/// A machine has a fixed number, its "seat". Two node ids with the same seat thus belong to the same machine.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
@@ -172,7 +176,7 @@ pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Op
     Some(problem(Health::Degraded, title, cause, remedies))
 }
 
-/// Returns the problem of a group whose number of voters a command has lowered.
+/// Returns the problem of a group that has fewer voters than before, because an operator's command has lowered their number.
 fn fewer_voters_problem(group: &GroupRecord, nodes: &[Node]) -> Problem {
     let (id, current, former) = (group.group_id, group.voters, group.former_voters);
     let title = format!("{} has fewer copies", label(id, &group.name));
@@ -187,7 +191,7 @@ fn fewer_voters_problem(group: &GroupRecord, nodes: &[Node]) -> Problem {
     problem(Health::Degraded, title, cause, remedies)
 }
 
-/// Returns the severity of an enrolled node being down, and what the planner does about it.
+/// Returns the severity of a node's outage, and a text that says what the planner will do about it.
 pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
     let requested_state = state.record.as_ref().map(NodeRecord::wish);
     match (state.replicas, requested_state, state.health()) {

@@ -1,4 +1,4 @@
-//! Counts the groups that have a leader, but accept no new data.
+//! Counts the *stopped* groups for the web console. Such a group has a leader, but accepts no new data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::console::diagnosis::is_down;
 pub(super) struct Obstacles {
     /// The groups with an etcd alarm, which stops all puts.
     pub alarmed: BTreeSet<u32>,
-    /// The groups that have no quorum without a voter whose disk is full.
+    /// The groups that cannot commit, because their quorum needs a voter whose disk is full.
     lacking_space: BTreeSet<u32>,
     /// The groups with an undamaged replica.
     served: BTreeSet<u32>,
@@ -23,6 +23,7 @@ impl Obstacles {
         let mut obstacles = Self::default();
         let running = nodes.iter().filter(|node| !is_down(node));
         for report in running.filter_map(|node| reports.get(&node.node_id)) {
+            // `unpack` decodes the report's compact list into pairs of group id and health.
             let states = report.groups.iter().flat_map(unpack);
             let undamaged = states.filter(|(_, health)| *health < Health::Damaged);
             let mut served: BTreeSet<u32> = undamaged.map(|(id, _)| id).collect();
@@ -42,7 +43,9 @@ impl Obstacles {
         obstacles
     }
 
-    /// Returns the number of groups that accept no new data. The states in `groups` are newer than `at_quota`.
+    /// Returns the number of groups that accept no new data.
+    ///
+    /// `at_quota` has the groups that had reached their storage quota. It may be outdated, so the health in `groups` must agree.
     pub fn count_stopped(&self, groups: &[(u32, Health)], at_quota: &BTreeMap<u32, String>) -> u32 {
         let stopped = groups.iter().filter(|(id, health)| match health {
             Health::NoLeader => false,
@@ -61,7 +64,8 @@ mod tests {
     use crate::console::merge::{overview, pack};
 
     #[test]
-    fn a_group_is_stopped_by_what_its_serving_replicas_report() {
+    fn only_reports_of_serving_replicas_mark_a_group_as_stopped() {
+        // Each case has two replicas of group 7. A replica is its health, and keywords that describe its node's report.
         for case @ (replicas, is_at_quota, want) in [
             ([(Quota, ""), (Quota, "")], false, 0),
             ([(Quota, ""), (Quota, "")], true, 1),
@@ -76,11 +80,12 @@ mod tests {
             ([(Damaged, ""), (Healthy, "witness")], false, 1),
             ([(Damaged, ""), (Healthy, "down")], false, 1),
         ] {
-            let reports = (1..).zip(replicas).map(|(node_id, (health, words))| {
-                let listed = |word: &str| words.matches(word).map(|_| 7).collect();
+            let reports = (1..).zip(replicas).map(|(node_id, (health, keywords))| {
+                let listed = |word: &str| keywords.matches(word).map(|_| 7).collect();
                 let node = Node {
                     node_id,
-                    silence: words.matches("down").collect(),
+                    // A node is down if `silence` is not empty.
+                    silence: keywords.matches("down").collect(),
                     ..Node::default()
                 };
                 let report = Report {

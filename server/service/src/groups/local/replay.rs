@@ -1,7 +1,8 @@
-//! Ends each [replay](crate::groups::events::replays), the phase in which a started replica catches up and does not serve.
+//! Detects when a replica has caught up after its start. Until then, it is in a [replay](crate::groups::events::replays), and does
+//! not serve.
 //!
-//! A replay ends when the replica applies a read index (thesis §6.4). A task requests one as soon as the replica knows a leader.
-//! The group has just been active at that time, so the request wakes no quiesced (idle) group.
+//! A replay ends when the replica has applied its log up to a read index (thesis §6.4). A task requests that index as soon as the
+//! replica knows a leader. The group has just been active at that time, so the request does not wake an idle group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use super::{HostBackend, read_error};
 use crate::error::BackendError;
 use crate::groups::events::replays::Replay;
 
-/// The maximum number of read indexes that the task awaits at a time. They share the shards' inboxes with clients' requests.
+/// The maximum number of concurrent requests for a read index. They share the engine's queues with clients' requests.
 const MAX_IN_FLIGHT: usize = 512;
 /// The minimum time between two searches for replays.
 const SEARCH_PERIOD: Duration = Duration::from_millis(20);
@@ -32,6 +33,7 @@ impl HostBackend {
                 () = self.events.more_replays(), if !needs_search => needs_search = true,
                 Some(group) = in_flight.next() => needs_search |= requested_groups.remove(&group),
                 () = sleep_until(next_search), if needs_search => {
+                    // `led_replays` lists the replays of the replicas that know a leader.
                     let unrequested = self.events.led_replays().into_iter().filter(|(group, _)| requested_groups.insert(*group));
                     for (group, replay) in unrequested.take(MAX_IN_FLIGHT - in_flight.len()) {
                         in_flight.push(this.try_end_replay(group, replay));
@@ -61,7 +63,7 @@ impl HostBackend {
             .read_index_within(group, self.request_timeout)
             .await
         {
-            // A witness has no state. It begins another replay if it gets one.
+            // A witness stores no data, so it has nothing to catch up on. Another replay begins if it gets data later.
             Ok(_) | Err(ReadError::Witness(_)) => self.events.end_replay(group, replay),
             Err(error) => return Err(self.refine_unknown_group(read_error(error))),
         }

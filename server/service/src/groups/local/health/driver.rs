@@ -1,4 +1,7 @@
-//! The loop that steps the health state machine, and carries out its actions. A slow action runs in a task of its own.
+//! Drives the state machine that evaluates this node's health.
+//!
+//! The loop takes measurements, steps the state machine, and carries out the resulting actions. A slow action runs in a task of
+//! its own, and its outcome is an input to a later step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,9 +40,10 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         while let Some(Ok(outcome)) = tasks.try_join_next() {
             monitor.inputs.lock().push(outcome);
         }
-        // This runs one step, which queues the actions below.
+        // `judge` runs one step of the state machine, which queues the actions below.
         node.judge();
-        // On a full disk, these groups may use the reserved space, because they have no quorum without a full voter.
+        // Tell the log and the store which groups may use the reserved space of a full disk. These are the groups whose quorum
+        // needs a voter with a full disk.
         let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_needed(Arc::clone(&groups_using_reserve));
@@ -59,11 +63,14 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Test(group) => {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
+                // Stop or resume leading groups, or transfer all leaderships.
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, successor) => {
                     node.host.transfer_leadership(group, successor);
                 }
+                // Reject the new entries of these groups, to save disk space.
                 Action::Decline(groups) => node.host.decline_entries(&groups),
+                // Report these replicas as ready, although no leader has confirmed their membership yet.
                 Action::Announce(groups) => node.events.announce(&groups),
                 Action::Log(change) => host.report(&change).await,
             }
@@ -71,7 +78,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     }
 }
 
-/// Transfers the leadership of each group whose files the store cannot read. The store monitors its own reads.
+/// Transfers the leadership of each group whose disk reads hang or fail. The store's `look_at_reads` finds those groups.
 fn look_at_reads(node: &NodeParts) {
     let other_leader = |group| {
         node.events
@@ -79,6 +86,7 @@ fn look_at_reads(node: &NodeParts) {
             .filter(|id| *id != node.about.node)
     };
     for group in node.host.machine().look_at_reads(other_leader) {
+        // The empty set means that no voter is excluded as the successor.
         node.gate.backend().hand_over(group, &BTreeSet::new());
     }
 }
@@ -101,6 +109,7 @@ async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest
     Input::Notified(peer)
 }
 
+/// Sends a request to a peer, at the address that the transport knows, or else at the one in the cluster's metadata.
 async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<PeerResponse> {
     let recorded_address =
         || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
