@@ -1,6 +1,7 @@
-//! Runs `log repair`, which quarantines the groups that have lost data in the damaged log of a stopped node.
+//! Runs `log repair`, which lets a stopped node with a damaged log start again.
 //!
-//! The node can then start with its other groups. A quarantined replica has to rejoin its group.
+//! The command *quarantines* the replicas that may have lost data: it marks them as lost, so that they must rejoin their groups.
+//! The node then starts with its other replicas intact.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

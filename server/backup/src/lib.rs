@@ -1,33 +1,36 @@
 //! The continuous backup: its objects in a bucket, and restores from them. This crate is internal to the `multiraft` program, and
 //! none of it is public API.
 //!
-//! A group's backup consists of full copies (bases) and incremental uploads (slices). A chain is a base and the slices that
-//! follow it. A timeline is a group's history between two quorum recoveries or rollbacks. A restore joins the objects of a chain.
+//! A node uploads a full copy of a group (a *base*), followed by incremental uploads (*slices*). A base and its slices form a
+//! *chain*, and a restore merges the objects of one chain.
+//!
+//! The *directory* is the cluster's metadata group. It is backed up too, because its records say which group belongs to which
+//! tenant.
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `procedures` | The commands: restores into a cluster, checks, erasures and requested uploads |
 //! | `point` | Reads a tenant's state at one restore point, with warnings if that point is uncertain |
-//! | `ship`, `restore`, `retention` | Uploads, joins and deletions of objects |
-//! | `descent`, `rollback` | Whether a group, or the directory, has the history that the bucket holds |
-//! | `tenants` | The directory's records in the bucket |
-//! | `heartbeat` | The nodes' periodic statements of where each chain must end |
-//! | `plan`, `marks` | The objects that a point needs, and the times of revisions; without I/O |
-//! | `dates`, `hold` | Detection of wrong clocks, and the suspension of deletions after a clock jump; without I/O |
-//! | `archive` | The objects of one cluster |
-//! | `name`, `object`, `keys` | The format |
-//! | `bucket` | S3, or a directory |
+//! | `ship`, `restore`, `retention` | Upload objects, merge them into a snapshot, and delete expired ones |
+//! | `descent`, `rollback` | Check that the history of a group, or of the directory, includes what the bucket holds |
+//! | `tenants` | Reads the directory's records from the bucket |
+//! | `heartbeat` | The nodes' periodic reports of how far each chain must reach |
+//! | `plan`, `marks` | Select the objects for a restore point, and map times to revisions; without I/O |
+//! | `dates`, `hold` | Detect wrong clocks, and suspend deletions after a clock jump; without I/O |
+//! | `archive` | Gives access to the objects of one cluster |
+//! | `name`, `object`, `keys` | Define the stored format |
+//! | `bucket` | Stores objects in S3 or in a local folder |
 //!
 //! Invariants:
 //! - The bucket is the only state, and only heartbeats are ever overwritten.
-//! - A cluster writes and deletes only below its directory's id.
+//! - A cluster writes and deletes only in its own folder, which is named after its directory's id.
 //! - A slice continues a chain only if the group's history includes that chain's content.
-//! - A time never resolves to a revision that the group's leader applied later.
+//! - A restore to a given time never includes a revision that the group's leader applied after that time.
 //!
 //! All calls outside `procedures` block, and must run on threads that may block.
 //!
-//! The tests restore random histories, and `SEEDS=0..100` makes them run more. They also read the sample bucket in
-//! `server/backup/samples`. A new format version needs a further sample, which `write.sh` in that folder records.
+//! The tests restore random histories; `SEEDS=0..100` selects more of them. They also read the sample bucket in
+//! `server/backup/samples`. A new format version needs a new sample, which `write.sh` in that folder records.
 
 #![forbid(unsafe_code)]
 #![doc(hidden)]

@@ -90,6 +90,7 @@ pub(crate) fn start(args: FsyncArgs) -> Running {
 fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     args.plot.as_deref().map_or(Ok(()), check_new)?;
     let group_counts: BTreeSet<u32> = args.groups.iter().copied().collect();
+    // The load from other processes is sampled for the warnings below.
     let (disk_load, mut cpu_load) = (other_load::on_disk(&args.dir, stop)?, None);
     let (bar, mut rows) = (progress_bar(group_counts.len()), Vec::new());
     for groups in group_counts {
@@ -119,7 +120,7 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     printed
 }
 
-/// Returns the median time of a sync without concurrent syncs, in milliseconds.
+/// Returns the median time of a single sync, in milliseconds, for the summary. It comes from a run with one group.
 fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchError> {
     let median_ms = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
     match rows.iter().find(|row| row.groups == 1) {
@@ -135,6 +136,7 @@ fn measure(
     stop: &Stop,
     bar: &ProgressBar,
 ) -> Result<Row, BenchError> {
+    // `false` means that the directory is removed afterwards.
     let work_dir = WorkDir::create(&args.dir, MARGIN_BYTES, false)?;
     if !args.allow_tmpfs {
         check_disk(&args.dir)?;

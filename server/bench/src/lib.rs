@@ -3,7 +3,7 @@
 //! `kv` and `tenants` put load on any etcd endpoint. `groups/` measures the engine with three nodes in this process. The
 //! remaining benchmarks measure the log alone, and compare it with plain files on the same disk.
 //!
-//! **This crate is internal to the `multiraft` program.** Its released items keep working, but it gains no new public ones.
+//! **This crate is internal to the `multiraft` program.** Its existing public items keep working, but no new ones are added.
 //!
 //! ```text
 //! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a plain file, the upper bound)
@@ -13,7 +13,7 @@
 //! compact
 //! --sweep           append for many combinations ─▶ a table and charts (sweep.rs, plot.rs), or an HTML page (page.rs)
 //! ```
-//! The workloads, flags and output fields match those of the benchmarks of other log stores, so that one script runs all.
+//! The workloads, flags and output fields match the benchmarks of other log stores, so that one script can run them all.
 //!
 //! Invariant: a benchmark works in its own new directory (`work_dir.rs`). It removes that directory even after a signal or a
 //! failure, unless `--keep` is given.
@@ -82,7 +82,7 @@ use crate::args::{
 
 /// The command's name in error messages.
 const WHAT: &str = "bench log";
-/// The operations in flight of `--latency-curve`.
+/// The numbers of concurrent operations at which `--latency-curve` measures.
 const LATENCY_CURVE: [u32; 6] = [1, 8, 64, 512, 4096, 32_768];
 
 /// A function that returns a node's peer certificates for `--tls`. Its first call creates them in the given directory.
@@ -167,6 +167,7 @@ async fn run_groups(
                 eprintln!("{error}");
             }
         };
+        // `Cells` collects the report of each run. The finished runs are printed even if a later one fails.
         let runs = Vec::new();
         let mut cells = groups::Cells { workload, runs };
         let done = groups::sweep(&mut cells, &args, stop, &on_report);
@@ -197,6 +198,7 @@ fn check_new(path: &Path) -> Result<(), Error> {
 fn check_flags(workload: &LogWorkload) -> Result<(), Error> {
     let refused = |message: &str| Err(Error::usage(message));
     let load = match workload {
+        // A sweep has one run ("cell") for each valid combination of groups and writers.
         LogWorkload::Append(args) if args.sweep => {
             if sweep::cells(args).is_empty() {
                 return refused("no number of groups is as large as a number of writers");
@@ -368,6 +370,7 @@ fn append_to_log(
     } else {
         append::run(&store, plan, stop, bar, work.path())?
     };
+    // Check that the log has the expected first and last index for each group.
     let wrong = measurement.bounds.iter();
     let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
     let wrong = wrong.count() as u64;

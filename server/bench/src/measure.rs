@@ -19,7 +19,7 @@ pub(super) struct Counters {
     pub(super) cpu_s: f64,
     /// The value of `write_bytes` in `/proc/self/io`, or zero if it cannot be read.
     pub(super) write_bytes: u64,
-    /// The bytes written to the whole block device. Like `device_flushes`, it includes all processes and the journal.
+    /// The bytes written to the whole block device. Like `device_flushes`, it includes all processes and the file system's journal.
     pub(super) device_bytes: u64,
     pub(super) device_flushes: u64,
     /// The number of syncs of the measured store.
@@ -50,6 +50,7 @@ impl Counters {
     }
 }
 
+/// Returns the processor time that this process has used, in seconds.
 pub(super) fn cpu_s() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     count_f64(time.tv_sec.unsigned_abs()) + count_f64(time.tv_nsec.unsigned_abs()) * 1e-9
@@ -91,7 +92,7 @@ fn device_counters(dir: &Path) -> (u64, u64) {
     (field(6) * SECTOR_BYTES, field(15))
 }
 
-/// Returns the allocated and the apparent bytes of all files below `dir`. A file that is deleted meanwhile is skipped.
+/// Returns the allocated disk space and the total length of all files below `dir`, in bytes. A file that disappears is skipped.
 pub(super) fn disk_usage(dir: &Path) -> (u64, u64) {
     const BLOCK_BYTES: u64 = 512;
     let (mut allocated, mut apparent) = (0, 0);

@@ -80,8 +80,8 @@ impl Signals {
         }
     }
 
-    /// Runs `removal`, which deletes the benchmark's data from the servers. If it fails, a warning describes that data with the
-    /// text in `leftover_text`.
+    /// Runs `removal`, which deletes the benchmark's data from the servers. If it fails, a warning says that the data may remain.
+    /// `leftover_text` describes that data.
     ///
     /// An error in `done`, the benchmark's own result, takes precedence over an error of the removal.
     pub(super) async fn clean_up(

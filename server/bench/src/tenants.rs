@@ -1,7 +1,7 @@
 //! Runs `multiraft bench tenants`, which simulates many small Kubernetes control planes against any etcd v3 endpoint.
 //!
-//! Each control plane ("tenant") has objects of several kinds, and one watch for each kind. It makes an API server's calls in an
-//! open loop. Latency is measured from the time at which a call was scheduled, so that a stall is not hidden.
+//! Each control plane ("tenant") has objects of several kinds, and one watch for each kind. It makes the calls of an API server on
+//! a fixed schedule (an open loop). Latency is measured from a call's scheduled time, so that a stall is not hidden.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -57,6 +57,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
         // This read fails early if a process id is wrong.
         Usage::of(&args.pids)?;
         let args = Arc::new(args);
+        // `None` means that the groups do not exist, so the benchmark creates temporary ("scratch") groups.
         let existing = match args.isolation {
             Isolation::Group => groups::existing(&args, &options).await?,
             Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
@@ -81,7 +82,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
     })
 }
 
-/// Runs the measurement or the search for the capacity, and prints its report.
+/// Runs one measurement, or searches for the most tenants that stay within a latency bound. Prints the report.
 async fn measure_and_print(
     args: &Arc<TenantsArgs>,
     groups: &[u32],
@@ -162,6 +163,7 @@ async fn measure(
         sleep(Duration::from_millis(50)).await;
     }
     bar.finish_and_clear();
+    // The resource usage of the server processes, if their ids were given.
     let servers =
         (!args.pids.is_empty()).then(|| usage_after.since(usage_before, count_f64(args.seconds)));
     let batching = LogCounters::read(options)

@@ -1,24 +1,24 @@
-//! Recognises the gRPC statuses that only their message identifies.
+//! Recognises the gRPC errors that can only be identified by their message text.
 //!
-//! Each of them shares its code with unrelated errors, and has no metadata. They come from tonic or from earlier releases, so no
-//! metadata can be added to them. [`crate::etcd_error`] decodes the errors of etcd's API for the same reason. No other code of
-//! this crate decides by the text of a status.
+//! Each of them shares its status code with unrelated errors. They come from tonic or from earlier releases, so no metadata can be
+//! added to them. [`crate::etcd_error`] matches the text of etcd's errors for the same reason. No other code in this crate depends
+//! on the text of a status.
 
 use tonic::{Code, Status, TimeoutExpired};
 
-/// Whether tonic's timer has ended the call, here or at the node. That timer runs in addition to the timeout in
+/// Whether tonic's own timeout has ended the call, in this client or at the node. That timeout applies in addition to the one in
 /// [`Client::answer`](crate::Client::answer).
 ///
-/// A connection that closes cancels its calls with the same code, for example when the node refuses the client's certificate.
-/// The error's source cannot tell them apart, because a status from the node has none.
+/// A closed connection cancels its calls with the same code, for example when the node refuses the client's certificate.
+/// `Error::source` cannot distinguish the two cases, because a status that the node has sent has no source.
 pub(crate) fn is_timer_expired(status: &Status) -> bool {
     status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
 }
 
 /// Whether a node has refused an import because its first request had no group.
 ///
-/// The client sends such a request only for `--bump-revision`, so the node is too old for that option. The code is
-/// `INVALID_ARGUMENT`, which other refusals of an import have too.
+/// The client sends such a request only for `--bump-revision`, so this error means that the node is too old for that option. Its
+/// code, `INVALID_ARGUMENT`, is also used for other import errors.
 pub(crate) fn is_import_without_group(status: &Status) -> bool {
     status.message().contains("first part of an import")
 }

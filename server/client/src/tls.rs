@@ -18,7 +18,8 @@ pub const SUPPORTED: &str = "supported are RSA with 2048 to 8192 bits (4096 for 
 pub const OWN_VERSION: &str =
     "the certificate must be of X.509 version 3; only a node accepts version 1, from its clients";
 
-/// Returns a TLS configuration with these CA certificates, and this client certificate and key.
+/// Returns a TLS configuration. `authority` is the file with the CA certificates, and `identity` has the files with the client's
+/// certificate and key.
 pub fn client_tls(
     authority: Option<&Path>,
     identity: Option<(&Path, &Path)>,

@@ -1,10 +1,10 @@
 //! A group's access control: etcd's users, roles and permissions on key ranges (`server/auth/store.go`). This module does no I/O.
 //!
 //! ```text
-//! request's credentials ── token ─▶ caller: a user, at an auth revision ── roles ─▶ readable and writable key ranges
+//! request's credentials ─▶ caller (a user and an auth revision) ─▶ the user's roles ─▶ readable and writable key ranges
 //! ```
-//! These auth rules are part of the group's replicated state: log entries change them, and `settings` stores them. While
-//! authentication is disabled, every request is allowed.
+//! These auth rules are part of the group's replicated state: log entries change them, and the store keeps them as rows. The *auth
+//! revision* rises with each change. While authentication is disabled, every request is allowed.
 //!
 //! A log entry names its caller, and is checked against the rules in force when it is applied, so that all replicas decide alike.
 //! If the rules have changed since the caller was identified, the request is refused and the client retries. Otherwise: 1. a user
@@ -61,7 +61,7 @@ pub struct Auth {
     roles: BTreeMap<String, Role>,
     /// The approximate size of all users and roles, in bytes.
     bytes: u64,
-    /// The sum of [`User::granted_bytes`].
+    /// The sum of [`User::granted_bytes`] over all users.
     granted_bytes: u64,
     /// The rows that have changed since the last [`Self::take_rows`], by key; `None` marks a deleted row.
     new_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -128,7 +128,7 @@ impl Auth {
         self.key.is_some()
     }
 
-    /// Checks that the caller is authenticated ("known").
+    /// Checks that the caller is not anonymous.
     pub fn check_known(&self, caller: &Caller) -> Result<(), AuthRefusal> {
         if self.is_enabled() && caller.revision == 0 {
             return Err(AuthRefusal::UserEmpty);
@@ -325,13 +325,14 @@ fn ranges_of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Ranges {
     ranges
 }
 
-/// Returns the bytes that a permission takes for each user who has it: a read range and a write range, each with a copy of the
+/// Returns the memory that a permission takes for each user who has it: a read range and a write range, each with a copy of the
 /// key.
 fn granted_bytes(permission: &Permission) -> u64 {
     2 * (2 * size_of::<Bytes>() + permission.key.len()) as u64
 }
 
-/// Returns the bytes counted for one user's membership in a role. Deleting the role rewrites the row of each member.
+/// Returns the bytes counted for one user's membership in a role. They include the user's name, because deleting the role
+/// rewrites the row of each member.
 fn membership_bytes(user: &[u8], role: &str) -> u64 {
     (size_of::<String>() + user.len() + role.len()) as u64
 }

@@ -1,9 +1,10 @@
 //! Range reads at any revision, with etcd's semantics (`server/etcdserver/txn/range.go`).
 //!
-//! A read first finds the visible change of each key in the index, under the group's lock. It then releases the lock, and fetches
-//! the changes that are not in memory from a view of the store that it took under the lock.
+//! A group's *index* is an in-memory map from each key to the revisions of its changes (puts and deletions).
 //!
-//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
+//! A read has two phases. Under the group's lock, it finds in the index which change of each key is visible at the read's
+//! revision, and takes a consistent view of the store. After releasing the lock, it fetches from that view the changes that are
+//! not in memory.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ pub(crate) fn revision_of(
     }
 }
 
-/// The memory that a response may still take. A response that exceeds it is omitted entirely. The limit exists because every
-/// replica holds the responses of a whole batch of entries in memory at once.
+/// The remaining memory for a response. A response that exceeds it is omitted entirely. The limit exists because every replica
+/// holds the responses to a whole batch of entries in memory at once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResponseBudget(Option<usize>);
 
@@ -59,27 +60,28 @@ impl ResponseBudget {
 /// The first keys of a range, and the request for the remaining ones, if any.
 pub(crate) type Part = (Vec<KeyValue>, Option<RangeRequest>);
 
-/// The candidate keys for a response, as found in the index.
+/// The keys that the first phase of a read has found in the index. Filters and the limit may still remove some of them.
 pub(crate) struct Selected {
-    found: Vec<Found>,
+    found: Vec<VisibleChange>,
     /// The number of keys in the range, regardless of the limit and the filters.
     count: i64,
     /// The revision that is read.
     at: i64,
     /// The maximum number of keys to collect in `found`.
     max_keys: usize,
-    /// The key at which the next step continues.
+    /// The key at which the next call of [`Self::advance`] continues.
     next: Option<Box<[u8]>>,
 }
 
 /// The visible change of a key: in memory, or still to be fetched.
-enum Found {
+enum VisibleChange {
     InMemory(Arc<Change>),
     /// The revision of a stored change, and the size of its row.
     Stored(Revision, u64),
 }
 
-impl Found {
+impl VisibleChange {
+    /// Returns the change, and calls `fetch` if it is not in memory.
     fn change(
         self,
         fetch: &mut impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
@@ -108,7 +110,7 @@ impl Selected {
         check_range(request)?;
         let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
-            // If the response is sorted afterwards, one extra key shows whether the limit cuts something off.
+            // If the keys are sorted after fetching, one extra key shows whether the response must set `more`.
             Ok(limit) if limit > 0 && !needs_all_keys(request) => {
                 limit.saturating_add(usize::from(needs_values(request)))
             }
@@ -140,63 +142,64 @@ impl Selected {
             if self.found.len() < self.max_keys {
                 self.found
                     .push(match group.in_memory_of(Some(key), revision) {
-                        Some(change) => Found::InMemory(Arc::clone(change)),
-                        None => Found::Stored(revision, key.bytes_at(self.at).unwrap_or(0)),
+                        Some(change) => VisibleChange::InMemory(Arc::clone(change)),
+                        None => VisibleChange::Stored(revision, key.bytes_at(self.at).unwrap_or(0)),
                     });
             }
         }
         true
     }
 
-    /// Returns a lower bound for the response's size, from the index. It is zero if the size is only known after fetching.
+    /// Returns a lower bound for the response's size, so that an oversized read can be cancelled before it fetches anything.
+    /// The bound is zero if the index does not determine the size.
     pub fn min_bytes(&self, request: &RangeRequest) -> usize {
         if request.keys_only || may_omit_keys(request) {
             return 0;
         }
         let bytes = self.found.iter().map(|found| match found {
-            Found::InMemory(change) => change.row().len(),
-            Found::Stored(_, bytes) => usize::try_from(*bytes).unwrap_or(0),
+            VisibleChange::InMemory(change) => change.row().len(),
+            VisibleChange::Stored(_, bytes) => usize::try_from(*bytes).unwrap_or(0),
         });
         bytes.sum()
     }
 
-    /// Returns a lower bound for the read's memory while keys are still being found. If a later step may drop keys, only the list
-    /// of found keys counts.
+    /// Returns a lower bound for the read's memory while keys are still being found. If filters or the limit may remove keys later,
+    /// only the list of found keys counts.
     pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
         if may_omit_keys(request) {
-            return self.found.capacity() * size_of::<Found>();
+            return self.found.capacity() * size_of::<VisibleChange>();
         }
         self.found.len() * size_of::<KeyValue>()
     }
 
-    /// Whether the revision that is read has not been compacted.
+    /// Whether the read's revision is still available, which means that it has not been compacted.
     pub fn is_revision_readable(&self, group: &Group) -> bool {
         group.state.compacted <= self.at
     }
 
     /// Whether the response can be built without the store.
     pub fn is_in_memory(&self) -> bool {
-        let is_cached = |found: &Found| matches!(found, Found::InMemory(_));
+        let is_cached = |found: &VisibleChange| matches!(found, VisibleChange::InMemory(_));
         self.found.iter().all(is_cached)
     }
 
-    /// Whether `holds` is true for every found key. Returns false if no key was found.
+    /// Whether `predicate` is true for every found key, for a transaction's comparison. Returns false if no key was found.
     pub fn all(
         self,
-        holds: impl Fn(&KeyValue) -> bool,
+        predicate: impl Fn(&KeyValue) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<bool, StoreError> {
         let has_keys = !self.found.is_empty();
         for found in self.found {
-            if !holds(&found.change(&mut fetch)?.kv) {
+            if !predicate(&found.change(&mut fetch)?.kv) {
                 return Ok(false);
             }
         }
         Ok(has_keys)
     }
 
-    /// Returns the first keys, about `bytes` in total, and a request for the remaining keys. Returns `None` if `should_continue`
-    /// cancels the read.
+    /// Returns one part of a streamed range: the first keys, about `bytes` in total, and a request for the remaining keys. Returns
+    /// `None` if `should_continue` cancels the read.
     pub fn part(
         self,
         request: &RangeRequest,
@@ -280,7 +283,7 @@ impl Selected {
             }
             truncate_to_limit(&mut found, request.limit);
         }
-        // A sorted response keeps only the best keys so far, plus one that shows whether the limit cuts something off.
+        // A sorted response keeps only the keys that sort first, plus one that shows whether it must set `more`.
         let max_sorted_keys = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -339,7 +342,7 @@ fn size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
-/// Removes the value. The key shares its allocation with the value, so it is copied.
+/// Removes the value. The key is copied, because it would otherwise keep the allocation that it shares with the value alive.
 fn drop_value(kv: &mut KeyValue) {
     (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
 }
@@ -363,8 +366,8 @@ fn may_omit_keys(request: &RangeRequest) -> bool {
         || (request.limit > 0 && (needs_all_keys(request) || needs_values(request)))
 }
 
-/// Whether all keys must be collected before the limit applies. Without a sort order, etcd applies the limit first and sorts
-/// after.
+/// Whether all keys must be collected before the limit applies. If a request has a sort target but no sort order, etcd applies
+/// the limit first and sorts afterwards.
 fn needs_all_keys(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;

@@ -7,7 +7,8 @@
 //! 3. Write the handler in `api/`. A group's data is reached through `Gate`, which applies the admission checks.
 //! 4. Register a new service in `api/router.rs`.
 //!
-//! The directory is the Raft group that holds the cluster's metadata. A cluster can run without one.
+//! A node may forward a call to another member of the call's group. Which calls it forwards depends on whether the cluster has a
+//! *directory*, the optional Raft group that holds the cluster's metadata.
 
 use std::sync::LazyLock;
 
@@ -32,6 +33,8 @@ const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 
 /// The class of a method, which determines its rules.
 ///
+/// A call is "charged to" the rate limit of its group or of its client's address.
+///
 /// | Kind | Node role | Audited | Charged to | Forwarded without a directory | Retried by the client at another node |
 /// |---|---|---|---|---|---|
 /// | `Keys`, `Lease` | none | no | the group | yes | yes |
@@ -48,7 +51,7 @@ pub(crate) enum Kind {
     Keys,
     Lease,
     Watch,
-    /// A lock or an election, which takes several proposals.
+    /// A method of etcd's lock or election service. Such a call takes several proposals.
     Recipe,
     /// A method of etcd's `Auth` service. Its messages carry passwords or tokens.
     Auth,
@@ -60,7 +63,7 @@ pub(crate) enum Kind {
     Node(Role),
     /// A method of the node's own services, with the role that it needs.
     Admin(Role),
-    /// A method whose handler does all checks. HTTP pages and unknown services are of this kind too.
+    /// A method whose handler checks all permissions itself. HTTP pages and unknown services are of this kind too.
     Local,
     /// Server reflection. Each message of the stream is charged as a call.
     Reflection,
@@ -380,7 +383,7 @@ impl Method {
         })
     }
 
-    /// Returns whether the method is meant for a group without a quorum.
+    /// Returns whether the method recovers a group that has lost its quorum.
     pub(crate) fn is_recovery(self) -> bool {
         self.name == "RecoverQuorum"
     }
@@ -478,8 +481,8 @@ pub(crate) fn descriptor(path: &str) -> Option<MethodDescriptor> {
     service.methods().find(|method| method.name() == name)
 }
 
-/// Returns whether a request has the content type and HTTP version of gRPC. A browser never sends such a request for a page of
-/// another origin.
+/// Returns whether a request has the content type and HTTP version of gRPC. A browser never sends such a request across origins,
+/// so it cannot be a cross-site request forgery.
 pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let has_grpc_type =

@@ -134,6 +134,7 @@ impl EtcdArgs {
             node.shut_down()
                 .await
                 .map_err(|error| Failure::node(NAME, error))?;
+            // The old files move to a subfolder, and are not deleted.
             let removed_dir =
                 or_directory_failure(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
             tracing::warn!(remains = %removed_dir.display(), "the member was removed and added again, and joins with its new id");
@@ -141,10 +142,11 @@ impl EtcdArgs {
     }
 }
 
-/// Runs a member until it leaves its cluster.
+/// Runs a member until it leaves its cluster. `start_plan` says how a new member creates or joins the cluster, and is `None` for
+/// a restart.
 ///
-/// Returns the member's new identity if a start script removed it and added it again while it was down. A replica is deleted
-/// only when Raft itself removes it. A peer's membership does not prove a removal, because that peer may be lagging.
+/// Returns a new plan if a start script has removed the member and added it again while it was down. The peers are asked about
+/// that only if this node has no replica. Their member lists alone do not prove a removal, because a peer may be lagging.
 async fn run_member(
     node: &Node,
     setup: &Setup,
@@ -165,20 +167,21 @@ async fn run_member(
     let start_result = tokio::select! {
         biased;
         () = node.removed() => None,
-        // A peer has recovered the group without this member.
+        // A peer has forced a new cluster that does not include this member.
         peer = node.left_out() => {
             let peer = peer.map(tracing::field::display);
             tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
         start_result = serving => {
-            // The data directory has the group's data, so the failure is final.
+            // `serving` ends only with an error. If the data directory knows the group, the member does not try to rejoin.
             if node.knows_group() {
                 return start_result;
             }
             Some(start_result)
         }
     };
+    // Without the placeholder of etcd's database file, start scripts see that the member has no data.
     or_directory_failure(setup, setup.directory.remove_placeholder())?;
     if is_restarting
         && !setup.forces_new_cluster
@@ -229,6 +232,7 @@ async fn start(
     }
     let node = Node::start_tuned(&config, tuning).await;
     let node = node.map_err(|error| refused(translate::describe_with_etcd_flags(&error)))?;
+    // Placeholders at the paths of etcd's files tell start scripts that the member has data, and keep etcd from starting here.
     if let Err(error) = setup.directory.write_placeholders() {
         tracing::warn!(%error, "the placeholders of etcd's files cannot be written");
     }

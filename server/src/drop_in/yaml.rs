@@ -21,6 +21,7 @@ pub(super) enum Value {
 }
 
 impl Value {
+    /// Returns the fields of a mapping. A null value counts as an empty mapping.
     pub fn fields(&self) -> Result<Fields, String> {
         match self {
             Self::Mapping(fields) => Ok(fields.clone()),
@@ -47,6 +48,7 @@ impl Value {
     }
 }
 
+/// Returns the top-level fields of the first document in `text`.
 pub(super) fn parse(text: &str) -> Result<Fields, String> {
     // The parser panics if a block scalar ends without a line break.
     let (text, mut parser) = (format!("{text}\n"), Parser::new());
@@ -96,6 +98,7 @@ impl Reader<'_> {
             } => {
                 let looks_null = style == ScalarStyle::Plain
                     && ["", "~", "null", "Null", "NULL"].contains(&&*value);
+                // A tag has the form `tag:yaml.org,2002:null`, and its last part names the type.
                 match tag.as_ref().and_then(|tag| tag.rsplit(':').next()) {
                     Some("binary") => return Err("write text in place of !!binary".to_owned()),
                     Some("null") | None if looks_null => (Value::Null, anchor),

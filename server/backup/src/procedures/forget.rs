@@ -1,6 +1,7 @@
-//! `backup forget`: erases a purged tenant's objects from the folder of one cluster.
+//! `backup forget`: erases a purged tenant's objects from one cluster's folder in the backup bucket.
 //!
-//! A tenant is *purged* when its groups have been deleted for good. Its *lineage* is the list of groups that it has had.
+//! A tenant is *purged* when its groups have been deleted for good. Its *lineage* is the list of groups that it has had. The
+//! *directory* is a cluster's metadata group, and its id identifies the cluster.
 
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
@@ -15,19 +16,21 @@ use crate::tenants::{Tenants, tenant_of};
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let (lineage, source_id) = (source.lineage(group)?, source.directory());
     let tenant = tenant_of(&lineage[0], source_id);
+    // The other clusters that have a folder in this bucket.
     let others = source.work(Tenants::others).await?;
     let is_purged_in_later_cluster =
         |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
+    // A running cluster writes heartbeats to the bucket. They show whether the source cluster has stopped.
     let (heartbeats, now) = (
         &source.tenants.heartbeats,
         source.tenants.archive.bucket.now(),
     );
-    let was_purged_elsewhere = heartbeats.last().is_some()
+    let was_purged_after_restore = heartbeats.last().is_some()
         && !heartbeats.is_running_with_slow_clock(now)
         && others.iter().any(is_purged_in_later_cluster);
     if let Some(unpurged) = lineage
         .iter()
-        .rfind(|it| !source.tenants.is_gone(it) && !was_purged_elsewhere)
+        .rfind(|it| !source.tenants.is_gone(it) && !was_purged_after_restore)
     {
         let (title, id) = (group_title(unpurged), unpurged.group_id);
         return Err(source.refusal(format!(
@@ -35,7 +38,7 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    // Also erase the tenant's replacement groups that a rollback of the cluster's metadata has undone.
+    // A rollback of the cluster's metadata may have removed newer groups of this tenant from its lineage. Erase those too.
     let is_whole_lineage = lineage == source.tenants.of(tenant);
     let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage

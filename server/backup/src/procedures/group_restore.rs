@@ -1,9 +1,10 @@
-//! `group restore`: restores one point of one tenant, either as a clone or in place of the tenant's data.
+//! `group restore`: restores a tenant's data as it was at an earlier point, either as a clone or in place of its current data.
 //!
-//! The command reads and checks the whole point before it changes anything in the cluster.
+//! The command first reads and checks all backup objects that the point needs. It then creates a group, fills it with that data,
+//! and assigns it to the tenant (a `Takeover`).
 //!
-//! The *directory* is the cluster's metadata group, and its id identifies the cluster. A tenant's *lineage* is the list of groups
-//! that it has had. A `Takeover` creates a group, fills it with data, and then assigns it to the tenant.
+//! The *directory* is the cluster's metadata group, and its id identifies the cluster. The *source* is the cluster that wrote the
+//! backup, which may be the same one. A tenant's *lineage* is the list of groups that it has had.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -37,7 +38,7 @@ const PART_BYTES: usize = 256 << 10;
 /// The command's arguments.
 pub struct Request {
     pub group: GroupRef,
-    /// The restore point, and optionally its timeline.
+    /// The restore point, and optionally its timeline. A new timeline begins at each quorum recovery or rollback of the group.
     pub point: (Point, Option<u64>),
     /// The name of the clone. Without one, the tenant's data is replaced.
     pub clone: Option<String>,
@@ -75,6 +76,7 @@ async fn upload(
     groups: &[GroupRecord],
     note: Printer,
 ) -> Result<i64, String> {
+    // `false` means that the upload need not be a full copy.
     let uploads = Uploads::new(directory, false);
     let line = || "waiting for the last writes to reach the bucket".to_owned();
     let running = with_progress(note, line, uploads.run(groups));
@@ -103,6 +105,7 @@ pub async fn restore(
         .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
+    // Upload the tenant's last writes first, so that the restore can be undone. Another cluster's backup needs no upload.
     let uploaded = match location.directory {
         Some(other) if other != target_id => Ok(0),
         Some(_) | None => upload(&directory, named.as_slice(), note).await,
@@ -110,7 +113,7 @@ pub async fn restore(
     let source = Source::open(WHAT, location, Fallback::Prefer(target_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
-    // In old records, or in those of another cluster, the name may belong to a different tenant.
+    // The name may belong to different tenants in the backup and in this cluster. A clone from another cluster is exempt.
     let is_foreign_clone = source.directory() != target_id && request.clone.is_some();
     if let Some(other) = named.filter(|group| {
         is_live(group) && tenant_of(group, target_id) != tenant && !is_foreign_clone
@@ -124,11 +127,12 @@ pub async fn restore(
     let live = existing_groups
         .iter()
         .find(|group| is_live(group) && tenant_of(group, target_id) == tenant);
-    let is_unknown = tenant.0 == target_id
+    // The first part of a tenant's identity is the id of the directory that created the tenant.
+    let is_missing_from_directory = tenant.0 == target_id
         && existing_groups
             .iter()
             .all(|it| tenant_of(it, target_id) != tenant);
-    if is_unknown && request.clone.is_none() {
+    if is_missing_from_directory && request.clone.is_none() {
         return Err(source.refusal(format!(
             "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
             group_title(&lineage[0])
@@ -140,11 +144,13 @@ pub async fn restore(
         is_forced: request.force,
     };
     takeover.check(&directory, &existing_groups)?;
+    // `false` forbids a fallback to an older point.
     let fetching = source.fetch(lineage, request.point, false);
     let (choice, snapshot) = source.reading(fetching).await?;
     if source.directory() == target_id {
         check_uploaded(&request, &source, &takeover, uploaded, choice.highest)?;
     }
+    // A client certificate names its group by id, so an id that both clusters use can admit the wrong tenant.
     former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
     // A clone keeps the backup's revision, unless an earlier group with its name has already used revisions.
     let is_predecessor = |group: &&GroupRecord| match &request.clone {
@@ -174,8 +180,8 @@ pub async fn restore(
     let progress_line = || "copying the group to its nodes".to_owned();
     let mut changed = with_progress(note, progress_line, running).await?;
     let new = changed.groups.pop().unwrap_or_default();
-    // Upload both groups. The old group's last writes make the restore undoable, and the new group's first base marks the time
-    // from which the old group no longer applies.
+    // Upload both groups. The old group's last writes make the restore undoable. The new group's first full copy marks the time
+    // from which restores use the new group.
     if request.clone.is_none() {
         let groups = match takeover.target {
             Target::Live(old) if !request.force => vec![new.clone(), old],
@@ -192,7 +198,7 @@ pub async fn restore(
 }
 
 /// Refuses an unforced replacement if the bucket may lack the tenant's last writes, because no later restore could bring them
-/// back.
+/// back. `uploaded` is the revision that the leader has reported as uploaded, and `stored` is the highest one in the bucket.
 fn check_uploaded(
     request: &Request,
     source: &Source,
@@ -253,7 +259,7 @@ async fn target(
     }))
 }
 
-/// Returns the record, with settings and revocations, under which a tenant is restored.
+/// Returns the group record under which a tenant is restored. It has the tenant's settings and its revoked certificates.
 pub(super) async fn restored_record(
     source: &Source,
     group: &GroupRecord,
@@ -273,7 +279,7 @@ pub(super) async fn restored_record(
 /// Streams a snapshot to the importing node, until it ends or the node has responded.
 pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
     blocking(WHAT, move || {
-        match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, Sending(to))) {
+        match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, ImportWriter(to))) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written,
         }
@@ -282,9 +288,9 @@ pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
 }
 
 /// A writer that sends its bytes to the import stream.
-struct Sending(Parts);
+struct ImportWriter(Parts);
 
-impl Write for Sending {
+impl Write for ImportWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let data = &bytes[..bytes.len().min(PART_BYTES)];
         let sent = self.0.blocking_send(data_part(data.to_vec()));

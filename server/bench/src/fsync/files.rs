@@ -1,7 +1,7 @@
 //! The baseline without batching: each group has a file, and syncs it after each append.
 //!
-//! The baseline runs under its best conditions. The groups sync in parallel, and each append overwrites the previous one, so
-//! that no sync has to record a new file size.
+//! The baseline gets the most favourable conditions. The groups sync in parallel, and each append overwrites the previous one,
+//! so that no sync has to record a new file size.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -6,17 +6,21 @@ use std::time::{Duration, Instant};
 /// The commit times of each group. All times are nanoseconds since `origin`.
 pub(super) struct Tracks {
     origin: Instant,
-    /// The time at which the node at position `victim` was killed, or zero if none was.
+    /// The time at which a node was killed, or zero before the kill.
     killed_at: AtomicU64,
+    /// The index of the killed node.
     victim: AtomicU64,
     groups: Vec<Track>,
 }
 
-/// One group's first commit at another node after the kill, its latest commit, and its longest gap between two commits.
+/// The commit times of one group. Zero means that there is no such commit yet.
 #[derive(Default)]
 struct Track {
+    /// The time of the first commit at a surviving node after the kill.
     first: AtomicU64,
+    /// The time of the latest commit.
     last: AtomicU64,
+    /// The longest time between two commits since the kill.
     gap: AtomicU64,
 }
 
@@ -34,7 +38,7 @@ impl Tracks {
         u64::try_from((at - self.origin).as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Records that the node at position `victim` is killed at this moment, and returns the moment.
+    /// Starts the measurement: records that the node with the index `victim` is killed now. Returns the current time.
     pub fn begin(&self, victim: usize) -> Instant {
         let now = Instant::now();
         self.victim.store(victim as u64, Ordering::Relaxed);

@@ -16,8 +16,8 @@ use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
 use crate::{Error, Warning};
 
-/// The minimum distance between the tenant's last known revision and the import's first one. It allows for writes during the
-/// import, and for writes that the queried replicas have not applied yet.
+/// The minimum distance between the tenant's last known revision and the import's first one, so that no revision is used twice.
+/// It allows for writes during the import, and for writes that the queried replicas have not applied yet.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The tenant that gets the imported group.
@@ -51,7 +51,8 @@ pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the number of voters that an import needs before it serves: a majority of those that the active nodes can provide.
+/// Returns the number of voters that an imported group needs before it serves. This is a majority of `voters`, or of the active
+/// nodes if there are fewer of those.
 pub fn import_quorum(voters: u32, active_nodes: usize) -> usize {
     active_nodes.min(voters as usize) / 2 + 1
 }
@@ -73,13 +74,13 @@ impl Takeover {
             return Err(directory.refused(format!("the name {name} is taken by group {id}")));
         }
         let default = directory.survey.cluster.unwrap_or_default().default_voters;
-        // The planner chooses the members of a managed group, and the operator those of a pinned one.
+        // The cluster chooses the members of a managed group, and the operator chooses those of a pinned group.
         let is_managed = group.voters != 0 && !group.is_pinned;
         check_nodes(directory, if is_managed { group.voters } else { default })
     }
 
-    /// Returns the options for the import. It starts `bump_revision` above the higher of the tenant's highest revision and
-    /// `known`.
+    /// Returns the options for the import. Its first revision is `bump_revision` above the tenant's highest revision. `known` is a
+    /// lower bound for that highest revision, for example from a backup.
     pub async fn options(
         &self,
         directory: &Directory,
@@ -105,12 +106,14 @@ impl Takeover {
         fill: impl FnOnce(u32) -> F,
         on_progress: impl FnMut(&Progress),
     ) -> Result<Changed, E> {
+        // Step 1: record the new group in the directory. It has no id and no revision yet.
         let new = self
             .send_step(directory, importer, (0, 0))
             .await?
             .groups
             .pop()
             .unwrap_or_default();
+        // Step 2: upload the data, and wait until the group has enough voters.
         let filling = async {
             check_nodes(directory, new.voters)?;
             let response = tokio::select! {
@@ -128,6 +131,7 @@ impl Takeover {
                 return Err(failure);
             }
         };
+        // Step 3: assign the group to the tenant.
         let mut changed = self
             .send_step(directory, 0, (new.group_id, revision))
             .await?;
@@ -147,8 +151,10 @@ impl Takeover {
         Ok(changed)
     }
 
-    /// Sends one of the import's two requests to the directory. The first names the `importer` node, and creates the import's
-    /// record. The second names the import and its first revision, and gives it the tenant. Unused arguments are 0.
+    /// Sends one of the import's two requests to the directory. Unused arguments are 0.
+    ///
+    /// The first request names the `importer` node, and creates the new group's record. The second names that group and its first
+    /// revision, and assigns the group to the tenant.
     async fn send_step(
         &self,
         directory: &Directory,

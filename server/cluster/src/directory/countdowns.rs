@@ -1,7 +1,8 @@
-//! Countdowns until a deleted group is purged, and until a node's maintenance ends.
+//! Countdowns until a deleted group is purged (erased for good), and until a node's maintenance ends.
 //!
-//! A countdown runs only while the directory has a leader, and ignores the wall clock. Otherwise: 1. a node starts with its clock
-//! a day ahead; 2. it leads the directory for a moment; 3. every deleted group is purged.
+//! The directory is the Raft group that stores a record for each node and group. A countdown runs only while the directory has a
+//! leader, and ignores the wall clock. Otherwise: 1. a node starts with its clock a day ahead; 2. it leads the directory for a
+//! moment; 3. every deleted group is purged.
 //!
 //! The leader saves the remaining times in the records, and its successor continues from there. An election can therefore only
 //! lengthen a countdown. The dates in the records are for display, and for leaders of earlier releases.
@@ -16,7 +17,8 @@ use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 use super::Directory;
 use super::groups::purged;
 
-/// The time of a leader's first save. Later intervals double. The early save lets countdowns advance even in short terms.
+/// The time from an election to the leader's first save. Later intervals double. An early save lets countdowns advance even if
+/// terms are short.
 const FIRST_SAVE_TIME: Duration = Duration::from_secs(30);
 /// The maximum interval between two saves of the purge countdowns. Saves are rare, because every node fetches each changed
 /// record.
@@ -30,7 +32,8 @@ type StoredCountdown = (u64, u64);
 /// The countdowns of one kind of record.
 #[derive(Debug)]
 pub(super) struct Countdowns {
-    /// The deadline on the leader's clock by group or node id, with the recorded values from which it was calculated.
+    /// For each group or node id: the countdown as its record stores it, and the deadline that was calculated from that.
+    /// Deadlines and `next_save` are measured from the start of this node's leadership.
     deadlines: BTreeMap<u32, (StoredCountdown, Duration)>,
     max_interval: Duration,
     next_save: Duration,
@@ -56,8 +59,8 @@ impl Countdowns {
         }
     }
 
-    /// Starts a countdown unless it is already running. `default_millis` applies to records of earlier releases, which have no
-    /// remaining time.
+    /// Starts a countdown, or restarts it if its recorded values have changed. `default_millis` applies to records of earlier
+    /// releases, whose remaining time is 0.
     fn track(&mut self, id: u32, recorded: StoredCountdown, default_millis: u64, led: Duration) {
         if self
             .deadlines
@@ -81,10 +84,10 @@ impl Countdowns {
 }
 
 impl Directory {
-    /// Returns the record that a live group has after its deletion.
+    /// Returns a copy of a live group's record, marked as deleted.
     ///
-    /// The purge date is later than that of every earlier group with this name, because commands find the last deleted group by
-    /// that date. Otherwise: 1. a name is deleted twice, the second time under a clock that is behind;
+    /// The purge date is later than that of every earlier group with this name, because commands use it to find the most recently
+    /// deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second while the clock is behind;
     /// 2. `group delete NAME --now` purges the first group.
     pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
         let same_name = self.catalog.groups().filter(|it| it.name == group.name);
@@ -123,7 +126,9 @@ impl Directory {
         }
     }
 
-    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. A group is skipped until its own log
+    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved.
+    ///
+    /// A fence is the entry that records a deletion in the group's own log. A group is skipped until that log
     /// has the deletion, which means that it has no pending fence.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for &id in self.purges.deadlines.keys() {

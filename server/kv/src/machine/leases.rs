@@ -1,7 +1,8 @@
-//! Lease queries, and the leader's search for expired leases and due lease checkpoints.
+//! Answers lease queries. On the leader, it also finds the expired leases and decides when to log a lease checkpoint.
 //!
-//! A *lease checkpoint* is a log entry with the ages of the leases, from which the next leader continues. A *tenure* is a
-//! continuous period in which this node leads the group.
+//! A lease's *age* is the time since its last renewal, without the periods in which the group had no leader. A *lease checkpoint*
+//! is a log entry with these ages, from which the next leader continues. A *tenure* is a continuous period in which this node
+//! leads the group.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ use crate::lease::Lease;
 use crate::lease::checkpoint::Checkpoint;
 use crate::lease::clock::Tenure;
 
-/// The time that clients get to reach a new leader. Within it, a lease expires only if it is overdue by at least as much.
+/// The time that clients get to reach a new leader. During this time, the leader adds the same amount to every lease's TTL.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// The time after which an expiry that has not been applied is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ pub(super) const MAX_EXPIRIES: usize = 500;
 /// An expiry that was proposed and may not be applied yet.
 #[derive(Debug)]
 pub(super) struct PendingExpiry {
-    /// The index of the last renewal that the expiry names.
+    /// The log index of the lease's last renewal when the expiry was proposed.
     renewed_by: u64,
     since: Instant,
 }
@@ -56,7 +57,7 @@ pub struct LeaseTime {
     pub term: Term,
     /// A lower bound for the remaining time, if this node is the leader of that term.
     pub remaining: Duration,
-    /// The TTL minus all the time since this node applied the last renewal.
+    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader.
     pub remaining_without_pauses: Duration,
 }
 
@@ -165,15 +166,15 @@ impl KvMachine {
         Ok(all)
     }
 
-    /// Requests a new lease checkpoint. A snapshot does not include one, so its receiver must get it through the log.
+    /// Requests a new lease checkpoint. A snapshot does not include one, so the snapshot's receiver must get it through the log.
     pub(crate) fn repeat_lease_checkpoint(&self, group: GroupId) {
         if let Some(slot) = self.inner.find(group) {
             slot.edit(|group| group.leases.clock.on_snapshot());
         }
     }
 
-    /// Pauses ("holds") the leases of the groups that `is_paused` selects, because clients cannot reach those yet. Only the first
-    /// call counts.
+    /// Pauses the leases of the groups that `is_paused` selects, because clients cannot reach those groups yet. Later calls are
+    /// ignored.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.are_leases_paused.get_or_init(|| is_paused);
@@ -182,8 +183,8 @@ impl KvMachine {
     /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
     /// lease still exists after [`EXPIRY_RETRY_INTERVAL`].
     pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        // Clients cannot renew while a full disk makes this node refuse requests. The tenures restart, so that this time does not
-        // count.
+        // Clients cannot renew their leases while a full disk makes this node refuse requests. Restarting all tenures keeps that
+        // time from ageing the leases. `is_stopped` means that the store's last flush has failed for lack of space.
         if self.lacks_room() || self.is_stopped() {
             leading.begin_anew();
         }
@@ -195,7 +196,7 @@ impl KvMachine {
                 .is_some_and(|selects| selects(work.group))
         };
         for paused in all_work.extract_if(.., is_paused) {
-            // Restarting the clock keeps the paused time from counting.
+            // `on_term` restarts the lease clock, as a new term does, so that the paused time does not age the leases.
             if let Some(slot) = self.inner.find(paused.group) {
                 slot.edit(|group| group.leases.clock.on_term());
             }
@@ -245,6 +246,7 @@ impl KvMachine {
 /// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
 fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
+    // Only the part of the tenure in the current term counts.
     let tenure = clock.in_term(tenure);
     let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {

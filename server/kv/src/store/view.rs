@@ -1,8 +1,7 @@
-//! Point-in-time reads of one group's stored rows.
+//! Point-in-time reads of one group's rows in its LSM tree.
 //!
-//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
-//! keys: leases, users, roles, the name, alarms and options. The *summary* is the row with a group's applied index, revisions,
-//! checksums and totals.
+//! The tree has a row for each change (a put or a deletion) of a key. A long value is stored in a second row, so that scans can
+//! skip it. The change's first row is called its *head*.
 
 use std::sync::Arc;
 
@@ -75,7 +74,7 @@ impl View {
         rows.into_iter().flatten()
     }
 
-    /// Returns the group's summary, or `None` if nothing was stored yet.
+    /// Returns the row with the group's applied index, revisions, checksums and totals, or `None` if nothing was stored yet.
     pub fn summary(&self) -> Result<Option<Summary>, StoreError> {
         let (group, keyspace) = (self.group, "groups");
         let decode =
@@ -83,14 +82,15 @@ impl View {
         self.get(&key::SUMMARY)?.map(decode).transpose()
     }
 
-    /// Returns the last logged ages of the group's leases, unless it is missing or damaged.
+    /// Returns the last logged ages of the group's leases, or `None` if their row is missing or damaged.
     pub fn lease_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
         let row = self.get(&key::LEASE_CHECKPOINT)?;
         Ok(row.and_then(|row| Checkpoint::from_row(&row)))
     }
 
-    /// Returns all settings, in key order.
+    /// Returns the rows for leases, users, roles, the group's name, alarms and options, in key order.
     pub fn settings(&self) -> impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>> {
+        // In the key order, the changes come first, then the settings, and then the lease checkpoint.
         let rows = self.scan(&key::setting(&[]), &key::LEASE_CHECKPOINT, |_| true);
         rows.map(|row| row.map(|(key, value)| (key::of_setting(&key).to_vec(), value)))
     }
@@ -101,7 +101,7 @@ impl View {
         head.map(|head| self.complete(revision, head)).transpose()
     }
 
-    /// Returns a change that the index lists. A missing change is damage.
+    /// Returns a change that must exist, because the in-memory key index lists it. A missing change is reported as corruption.
     pub fn expect_change(&self, revision: Revision) -> Result<Arc<Change>, StoreError> {
         self.change(revision)?.ok_or_else(|| self.damaged())
     }
@@ -112,6 +112,7 @@ impl View {
         first: Revision,
     ) -> impl Iterator<Item = Result<(Revision, Bytes), StoreError>> {
         let first = key::change(first, Part::Head);
+        // The changes end where the settings begin.
         let rows = self.scan(&first, &key::setting(&[]), |key| !key::is_value(key));
         rows.map(|row| {
             let (key, head) = row?;
@@ -131,6 +132,7 @@ impl View {
 
     /// Decodes a row from [`Self::heads`] into a whole change, and reads its long value if it has one.
     pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
+        // `is_head` is true only if the value is in a separate row.
         if is_head(&row) {
             let value = self.get(&key::change(revision, Part::Value))?;
             let whole = value.and_then(|value| join_change(&row, value));
@@ -158,7 +160,7 @@ impl View {
 impl Pinned {
     /// Copies a value, because a slice would keep its whole block in memory.
     ///
-    /// The stored length of a long value has no checksum. It is checked here, before the copy would fill that much memory.
+    /// The stored length of a long value has no checksum. It is checked here, so that a corrupt length cannot cause a huge copy.
     fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
         if value.len() > MAX_ROW_VALUE_BYTES {
             return Err(self

@@ -12,8 +12,8 @@ use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Cert
 
 use super::tenant_authority::issuing_tenant;
 
-/// The URI name that restricts a certificate to one group. A node refuses such a certificate if none of its host names selects a
-/// group.
+/// The URI name that restricts a certificate to one group. One of the certificate's host names must select that group, or the node
+/// refuses the certificate.
 pub const TENANT_URI: &str = "multiraft://tenant";
 
 /// Returns the URI that names a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
@@ -73,6 +73,7 @@ pub struct ClientCertificate(
     Arc<Result<ClientNames, X509Error>>,
     /// The expiry time, in seconds since 1970.
     Option<i64>,
+    /// The tenant that the certificate claims, if any.
     Option<TenantInfo>,
 );
 
@@ -80,8 +81,8 @@ pub struct ClientCertificate(
 #[derive(Debug, Clone)]
 struct TenantInfo {
     claim: TenantClaim,
-    /// The common name, if the tenant's own CA chose it. It is kept out of [`ClientNames`], because those grant
-    /// rights on the node.
+    /// The common name, if the tenant's own CA has issued the certificate. It is kept out of [`ClientNames`], because those names
+    /// grant rights on the node, and a tenant could choose any name.
     user: Option<Arc<String>>,
 }
 
@@ -114,7 +115,7 @@ impl ClientCertificate {
         Self(Arc::new(Ok(names)), None, None)
     }
 
-    /// Returns a placeholder certificate for a client of a listener that requires no certificate while other listeners do.
+    /// Returns a placeholder certificate without names. It is used when one listener requires no certificate while others do.
     pub(crate) fn nameless() -> Self {
         Self(Arc::new(Ok(ClientNames::default())), None, None)
     }
@@ -131,7 +132,7 @@ impl ClientCertificate {
         let expiry_seconds = self
             .1
             .map_or(u64::MAX, |last_second| last_second.unsigned_abs() + 1);
-        // The time on which the cluster's nodes agree.
+        // The wall clock, as corrected by a majority of the nodes.
         let now = multiraft_kv::clock::agreed();
         Duration::from_secs(expiry_seconds).saturating_sub(now)
     }
@@ -162,6 +163,7 @@ impl ClientNames {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
         let common = certificate.subject().iter_common_name().last(); // Go, and so etcd, uses the last one
         let common = common.map(AttributeTypeAndValue::as_str).transpose()?;
+        // A certificate from a tenant's own CA identifies only that tenant and a user. Its other names are ignored.
         if let Some(claim) = issuing_tenant(&certificate).transpose()? {
             let user = common.map(|name| Arc::new(name.to_owned()));
             *tenant = Some(TenantInfo { claim, user });
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_from_a_tenants_authority_is_only_a_user() {
+    fn a_common_name_from_a_tenant_ca_is_only_an_etcd_user() {
         use crate::access::tenant_authority::{NAME, key_identifier};
 
         let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_cannot_be_read_are_no_absence_of_names() {
+    fn unparsable_names_are_an_error() {
         let plain = certificate("tenant".into(), "orders.localhost");
         let names = ClientNames::parse_with_tenant(&plain, &mut None).unwrap();
         assert_eq!(names.common.as_deref(), Some("tenant"));
@@ -249,7 +251,7 @@ mod tests {
         let mut damaged = plain;
         let host = b"orders.localhost";
         let at = damaged.windows(host.len()).position(|part| part == host);
-        damaged[at.unwrap()] = 0xff; // no text
+        damaged[at.unwrap()] = 0xff; // invalid UTF-8
         ClientNames::parse_with_tenant(&damaged, &mut None).unwrap_err();
     }
 }

@@ -52,7 +52,7 @@ impl Batches {
         })
     }
 
-    /// Polls `reader` after each batch. The caller runs within [`Self::drive`].
+    /// Adds a future that is polled after each batch. This must be called from the future that [`Self::drive`] polls.
     pub fn add_reader(&self, reader: BoxFuture<'static, ()>) {
         self.readers.lock().push(reader);
     }
@@ -66,8 +66,8 @@ pub(crate) struct Pacer {
     /// The start of the period in which `resets` were counted.
     reset_period_start: Instant,
     resets: usize,
-    /// Whether a peer forwards calls on this connection. It then carries the resets of many clients, which the peer
-    /// limits separately.
+    /// Whether another node forwards calls on this connection. Its resets are not counted here: they come from many clients, and
+    /// that node limits each client separately.
     is_tunnel: bool,
 }
 
@@ -82,7 +82,7 @@ impl Pacer {
         }
     }
 
-    /// Ready unless the batch is complete. The task is then scheduled again at once.
+    /// Returns `Ready` while the batch has room for a frame. Otherwise the task yields, and is scheduled again at once.
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.batches.frames_left.load(Relaxed) > 0 {
             return Poll::Ready(());
@@ -91,7 +91,7 @@ impl Pacer {
         Poll::Pending
     }
 
-    /// Returns how many of these bytes belong to the batch.
+    /// Counts the frames in `bytes`, and returns how many of the bytes fit into the current batch.
     pub fn admit(&mut self, bytes: &[u8]) -> usize {
         if self.resets > 0 && self.reset_period_start.elapsed() >= RESET_PERIOD {
             self.resets = 0;
@@ -106,7 +106,7 @@ impl Pacer {
                 }
                 self.resets += 1;
             }
-            // A flood is not paced, so it reaches the limit of `h2`, which ends the connection with ENHANCE_YOUR_CALM.
+            // A flood of resets lifts the batch limit. `h2` then hits its own limit, and disconnects with ENHANCE_YOUR_CALM.
             frames_allowed -= usize::from(self.resets <= MAX_RESETS);
         }
         self.batches.frames_left.store(frames_allowed, Relaxed);

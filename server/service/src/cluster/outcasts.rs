@@ -1,10 +1,11 @@
 //! Exports a replica that may hold the last copy of a write, before the node deletes it.
 //!
-//! An outcast is a replica that a quorum recovery has left out. The files are in `outcasts` in the data directory.
+//! An *outcast* is a replica that a quorum recovery has excluded from its group. Other replicas are exported too, for example if
+//! their log has diverged from a peer's. The files are in the folder `outcasts` of the data directory.
 //!
 //! | File | Replica | Deleted |
 //! |---|---|---|
-//! | `GROUP-MILLISECONDS.db` | An outcast on an enrolled node | When the process has run with the file for a day |
+//! | `GROUP-MILLISECONDS.db` | An outcast on a node that is registered in a cluster | After a day of this process's uptime |
 //! | `GROUP-MILLISECONDS-kept.db` | Any other replica | By an operator |
 //!
 //! Both kinds are deleted when their group is purged, which is its final deletion.
@@ -46,10 +47,12 @@ impl Agent {
     pub(super) async fn export_outcast(&self, group: GroupId) -> Result<(), StdError> {
         let (_guard, host) = (self.exporting.lock().await, &self.node.host);
         let status = host.status(&[group]).await.pop().ok_or("no replica")?;
+        // A witness stores no data.
         if status.member_role == Some(MemberRole::Witness) {
             return Ok(());
         }
         let (machine, dir) = (Arc::clone(host.machine()), self.export_dir());
+        // A conflict means that the replica's log has diverged from a peer's. Only an operator may delete such an export.
         let expires = host.supervision().is_outcast(group)
             && status.failure != Some(Withdrawal::Conflict.error());
         let (suffix, until) = if expires {
@@ -60,6 +63,7 @@ impl Agent {
         let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let path = dir.join(format!("{group}-{millis}{suffix}"));
         let export = move || {
+            // An empty replica needs no file.
             if status.last == Index::ZERO && StateMachine::applied(&*machine, group)? == Index::ZERO
             {
                 return Ok(());
@@ -67,10 +71,11 @@ impl Agent {
             // etcd's format takes up to twice the size of the keys.
             let bytes = 2 * machine.bytes_now(group) + 1;
             let Ok(_reserved_space) = machine.account().claim(Priority::Optional, bytes) else {
-                // The operator may use `store salvage` instead, which reads only the last checkpoint.
+                // Flush the group, so that the operator can use `store salvage` instead. That command reads only the stored state.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
             };
+            // The callback never cancels the backup.
             let backup = machine.backup(group, status.commit, &|| true)?;
             fs::create_dir_all(&dir)?;
             File::open(dir.join(".."))?.sync_all()?;
@@ -81,8 +86,8 @@ impl Agent {
         spawn_blocking(export).await?
     }
 
-    /// Exports and then discards the replicas that the engine has stopped and kept.
-    /// A replica stays for as long as its export fails.
+    /// Exports and then discards the stopped replicas that the engine keeps only for an export. Never returns.
+    /// A replica is not discarded as long as its export fails.
     pub(super) async fn export_kept(self: Arc<Self>) {
         let host = &self.node.host;
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
@@ -90,11 +95,11 @@ impl Agent {
             let unexported = host.supervision().unexported();
             exported.retain(|group| unexported.binary_search(group).is_ok());
             failed.retain(|group| unexported.binary_search(group).is_ok());
-            // The replicas apply their last entries meanwhile.
+            // The pause also gives the replicas time to apply their last entries.
             tokio::time::sleep(EXPORT_PERIOD).await;
             for group in unexported {
                 if exported.remove(&group) {
-                    continue; // its shard discards it at the next tick
+                    continue; // the engine discards it at its next tick
                 }
                 match self.export_outcast(group).await {
                     Ok(()) => {
@@ -121,6 +126,7 @@ impl Agent {
                 Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
                     tracing::warn!(%error, "the exports of outcasts are not deleted");
                 }
+                // The folder does not exist yet, or the task was aborted. The next pass tries again.
                 Ok(Err(_)) | Err(_) => {}
             }
             tokio::time::sleep(EXPIRY_PERIOD).await;
@@ -140,6 +146,7 @@ impl Agent {
                 .get(&path)
                 .copied()
                 .unwrap_or_else(Instant::now);
+            // A file that never expires gets the age zero, so that only a purge of its group deletes it.
             let age = if name.ends_with(KEPT_SUFFIX) {
                 Duration::ZERO
             } else {

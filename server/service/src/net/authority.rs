@@ -6,10 +6,10 @@
 //! gRPC's C core  10.0.0.1:2379,10.0.0.2:2379, also with percent-encoding
 //! ```
 //! The `h2` library resets such a stream before the node sees it. [`Escaper`] therefore replaces the offending characters in the
-//! bytes of the connection, and [`restore`] takes the host from the escaped value. The length of the value does not change,
-//! so the HPACK tables of both ends stay in step (RFC 7541 §4.1).
+//! bytes of the connection, and [`restore`] later extracts the host from the escaped value. The length of the value does not
+//! change, so the HPACK tables of both ends stay in step (RFC 7541 §4.1).
 //!
-//! A client has one authority for a connection. A connection whose first request needs no escaping is not examined further.
+//! A client uses one authority for a whole connection. If its first request needs no escaping, no further frames are examined.
 
 use bytes::{Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::admission::frames::{HEAD_BYTES, HEADERS, Head};
 use crate::groups::route::{Authority, Routes};
 
-/// Characters that an authority may not contain, or not repeatedly, each with its substitute. No host name contains a substitute.
+/// The characters that can make an authority invalid, each with its substitute. No host name contains a substitute.
 const ESCAPES: [(u8, u8); 6] = [
     (b'%', b'&'),
     (b'#', b'$'),
@@ -29,7 +29,7 @@ const ESCAPES: [(u8, u8); 6] = [
     (b'[', b'('),
     (b']', b')'),
 ];
-/// The substitute for any other character, which cannot occur in a list of endpoints.
+/// The substitute for any other special character. A list of endpoints has none, so this substitution need not be reversible.
 const UNKNOWN: u8 = b'~';
 /// The start of an endpoint list from etcd 3.5.0.
 const LIST_PREFIX: &str = "#initially=[";
@@ -45,7 +45,7 @@ const AUTHORITY_INDEX: usize = 1;
 pub(super) struct Escaper {
     /// An incomplete frame.
     incomplete_frame: BytesMut,
-    /// Bytes of the preface that have not passed yet.
+    /// The number of bytes of the HTTP/2 connection preface that are still to come.
     preface_bytes: usize,
     /// Whether any authority on this connection has needed escaping.
     has_escaped: bool,
@@ -166,6 +166,7 @@ fn skip_to_authority(block: &mut &[u8]) -> Option<()> {
         if !is_literal {
             continue;
         }
+        // Index 0 means that the header's name follows as a string.
         if index == AUTHORITY_INDEX
             || (index == 0 && take_string(block)?.decode()? == b":authority")
         {
@@ -245,7 +246,8 @@ fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
 
 /// Replaces a request's escaped [`Authority`] with one of its endpoints.
 ///
-/// The request does not show which endpoint of a list was dialled. An endpoint that names a group therefore applies to all.
+/// The request does not show which endpoint of a list the client has dialled. If any endpoint's host name selects a group, the
+/// request goes to that group.
 pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
     let stored = request.extensions_mut().get_mut::<Authority>();
     let is_special = |byte| byte == b',' || original(byte).is_some();
@@ -254,6 +256,7 @@ pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<()
         return Ok(());
     };
     let original = unescape(authority);
+    // The chosen endpoint, and the group that its host name selects, if any.
     let mut chosen = None;
     for endpoint in endpoints(&original) {
         match (&chosen, routes.in_host(endpoint)?) {
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_is_escaped_however_its_bytes_are_cut() {
+    fn an_authority_is_escaped_for_every_chunk_size() {
         // Padding, priority, a table size, an indexed field, a path, and the authority with a literal name.
         let frame = |authority: &[u8]| {
             let before = b"\x02\0\0\0\0\x10\x3f\xe1\x1f\x83\x04\x02/a\x40\x0a:authority\x0a";
@@ -314,7 +317,8 @@ mod tests {
         [&[0x41, 0x80 | code.len().to_le_bytes()[0]][..], code].concat()
     }
 
-    /// Asserts that only an invalid authority changes, into a valid one of its length. Returns whether one has.
+    /// Returns whether the escaper rewrites this header block. Asserts that only an invalid authority is rewritten, and that the
+    /// result is valid and has the same length.
     fn is_rewritten(block: &[u8]) -> bool {
         let mut escaper = Escaper::new(0);
         let out = escaper.feed(&headers(0, block));
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn random_bytes_can_be_the_code_of_an_invalid_authority() {
+    fn a_huffman_coded_invalid_authority_is_rewritten() {
         let code = [
             0, 0, 0, 0, 0, 0, 0, 0, 0, 191, 10, 124, 43, 139, 109, 198, 24,
         ];

@@ -1,7 +1,10 @@
-//! The files through which `cluster init --waiting-seat` orders a waiting node to create ("found") the cluster.
+//! Lets `cluster init --waiting-seat` order a waiting node to create a new cluster.
 //!
-//! The node runs with `--seat`, a machine's fixed number, and has neither a node id nor an API yet.
-//! The files are in its data directory, so an order needs no credentials and disappears with the disk.
+//! A node that runs with `--seat` knows only its machine's fixed number, and is called a *seat* here. It has no node id and no API
+//! until it is *enrolled*, which means registered in a cluster's directory (the Raft group that lists all nodes and groups).
+//!
+//! The command and the seat therefore communicate through files in the node's data directory. Such an order needs no credentials,
+//! and disappears with the disk.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
@@ -23,14 +26,14 @@ const WAITING: &str = "waiting";
 /// The file with the command's request.
 /// The seat removes it to accept the order, and the command removes it to withdraw the order.
 const ORDER: &str = "founding-order";
-/// The file with the accepted request. It exists until the directory's first records are stored, and a restart continues from it.
+/// The file with the accepted request. It exists until the cluster's first records are stored, and a restart continues from it.
 const ACCEPTED: &str = "founding";
 
 /// How long the command waits for a seat's files to appear. The seat may just be starting or enrolling.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number of voters with which the directory survives the loss of a disk.
+/// The number of voters that the cluster's directory needs to survive the loss of a disk.
 const SAFE_VOTERS: usize = 3;
 
 /// The reason that is shown until a seat has read an order.
@@ -51,8 +54,8 @@ struct Notice {
 /// Orders the seat in a data directory to create the cluster.
 /// Returns when that seat is enrolled, possibly by an existing cluster.
 ///
-/// A new cluster's directory (the group that lists all nodes and groups) gets the rest of the timeout to add voters. `on_wait` is
-/// called with each new reason for waiting.
+/// The command then uses the rest of the timeout to wait until a new cluster's directory has enough voters. `on_wait` is called
+/// with each new reason for waiting.
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
@@ -71,14 +74,17 @@ pub async fn order(
         }
     };
     let obstacle = loop {
+        // This file is the node's copy of the cluster's records. It appears when the node is enrolled.
         if let Some(records) = files.read(records::FILE)? {
             files.remove(ORDER)?;
-            let own = multiraft_logdb::stored_identity(&data_dir.join("log"))?;
+            let own_identity = multiraft_logdb::stored_identity(&data_dir.join("log"))?;
             let mut catalog = Catalog::default();
             catalog.apply(records);
             let response = init_response(
                 &catalog,
-                own.filter(|_| has_written_order).map(|own| own.node.get()),
+                own_identity
+                    .filter(|_| has_written_order)
+                    .map(|identity| identity.node.get()),
             );
             let has_few_voters = catalog
                 .directory()
@@ -115,6 +121,7 @@ pub async fn order(
         }
         sleep(POLL_INTERVAL).await;
     };
+    // If the order file is gone, the seat has accepted the order, and it can no longer be withdrawn.
     Err(NodeError::Enrolment(
         if files.remove(ORDER)? || !has_written_order {
             format!("nothing was founded: {obstacle}")
@@ -124,20 +131,20 @@ pub async fn order(
     ))
 }
 
-/// Builds the command's response. `ordered` is the node that got the order.
-/// That node has created the cluster if its record has revision 1.
-fn init_response(catalog: &Catalog, ordered: Option<u32>) -> AdoptResponse {
+/// Builds the command's response. `ordered_node` is the id of the node that got the order, if one was written.
+/// That node has created the cluster if its record has revision 1, the first revision of a new cluster.
+fn init_response(catalog: &Catalog, ordered_node: Option<u32>) -> AdoptResponse {
     AdoptResponse {
         nodes: catalog.nodes().cloned().collect(),
         groups: catalog.survey().group_count,
-        was_done: ordered
+        was_done: ordered_node
             .and_then(|id| catalog.node(id))
             .is_none_or(|node| node.revision != 1),
         ..AdoptResponse::default()
     }
 }
 
-/// Access to these files in one data directory.
+/// Reads and writes the files [`WAITING`], [`ORDER`] and [`ACCEPTED`] in one data directory.
 #[derive(Clone, Copy)]
 pub(super) struct SeatFiles<'a>(pub &'a Path);
 
@@ -151,6 +158,7 @@ impl SeatFiles<'_> {
         self.write(WAITING, &notice)
     }
 
+    /// Reads the command's order, if there is one.
     pub fn order(self) -> Result<Option<InitRequest>, NodeError> {
         self.read(ORDER)
     }
@@ -160,6 +168,7 @@ impl SeatFiles<'_> {
         self.remove(ORDER)
     }
 
+    /// Stores the accepted request, so that a restart continues with it.
     pub fn accept(self, request: &InitRequest) -> Result<(), NodeError> {
         self.write(ACCEPTED, request)
     }

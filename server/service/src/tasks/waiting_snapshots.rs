@@ -15,6 +15,7 @@ pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
     let mut was_waiting = false;
     loop {
         tokio::time::sleep(PERIOD).await;
+        // The groups whose snapshot cannot proceed until the disk has more free space.
         let waiting = host.peer_budget().waiting_for_room();
         let machine = host.machine();
         let largest = waiting.iter().map(|&group| machine.bytes_now(group)).max();

@@ -1,6 +1,7 @@
 //! A bounded queue between the threads that log and one thread that writes their lines.
 //!
-//! Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each thread that logs waits; 3. no client is served.
+//! The queue keeps a blocked output from stopping the node. Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each
+//! thread that logs waits; 3. no client is served.
 //!
 //! - Lines keep their order.
 //! - A line is dropped and counted if the queue is full. A warning gives the count when the output works again.
@@ -20,7 +21,7 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// The queue's capacity for each kind of line, ordinary or audit. Further lines of that kind are dropped.
 const QUEUE_BYTES: usize = 1 << 20;
-/// The longest wait for a blocked output before an exit.
+/// The maximum time that an exiting process waits for a blocked output.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 static PROCESS_QUEUE: OnceLock<LogQueue> = OnceLock::new();

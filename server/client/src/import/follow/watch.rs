@@ -14,7 +14,7 @@ const RESPONSES_QUEUED: usize = 4;
 pub(super) struct Changes {
     /// The events. A revision is never split between two responses.
     pub events: Vec<Event>,
-    /// The newest revision of the etcd.
+    /// The source etcd's current revision when it sent the response.
     pub newest: i64,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts to watch at this revision.
+    /// Starts to watch `source` at this revision. `target` is only used to report warnings.
     pub fn start(source: Source, mut revision: i64, target: Target) -> Self {
         let (sender, changes) = mpsc::channel(RESPONSES_QUEUED);
         let listening = async move {
@@ -65,8 +65,8 @@ async fn forward_changes(
     sender: &mpsc::Sender<Result<Changes, Error>>,
 ) -> Result<(), Error> {
     let link = source.connect().await?;
-    // Start one revision early, so that a compaction at `next` also fails the watch. Such a compaction makes older etcds (before
-    // 3.4.34 and 3.5.16) forget that revision's deletions, and report its other events as if they were complete.
+    // Start one revision early, so that the watch also fails if etcd has compacted exactly at `next`. Older versions (before
+    // 3.4.34 and 3.5.16) would otherwise silently omit the deletions of that revision.
     let mut stream = link.watch((*next - 1).max(1)).await?;
     loop {
         let response = stream.next().await;

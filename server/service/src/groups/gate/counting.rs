@@ -1,4 +1,7 @@
-//! Counts failed proposals and slow read indexes. A cancelled call is simply dropped, so guards count both on drop.
+//! Counts failed proposals and slow ReadIndex requests for each group's metrics.
+//!
+//! The counters belong to the [`Gate`], through which request handlers reach the groups. A cancelled call is simply dropped, so
+//! the guards in this module count in their `Drop`.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -28,7 +31,7 @@ impl<'a, B: Backend> PendingWrite<'a, B> {
         }
     }
 
-    /// Ends the wait. `failure` is its error, or `None` if the request has succeeded or was merely refused.
+    /// Ends the wait. `failure` is the write's error, or `None` if it has succeeded or its error is not to be counted.
     pub fn end(mut self, failure: Option<&tonic::Status>) {
         self.is_failed = failure.is_some();
     }

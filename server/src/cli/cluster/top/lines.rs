@@ -2,7 +2,7 @@
 
 use crate::cli::wrap::fill_lines;
 
-/// Wraps the text between words. Commands are wrapped too, because the screen would cut off a longer line.
+/// Wraps the text between words. A suggested command is wrapped like any other text, because the screen would cut it off.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
     fill_lines(text.split_terminator(' '), width)
 }
@@ -22,7 +22,7 @@ mod tests {
     use super::super::{View, screen};
 
     #[test]
-    fn long_problems_silences_and_events_fit_80_columns() {
+    fn long_texts_of_problems_nodes_and_events_fit_80_columns() {
         let long = |word: &str| format!("{word} ").repeat(40);
         let event = Event {
             text: long("event"),
@@ -35,6 +35,7 @@ mod tests {
                 ..Problem::default()
             }],
             nodes: vec![Node {
+                // The reason why the node does not respond.
                 silence: long("silence"),
                 ..Node::default()
             }],

@@ -1,5 +1,5 @@
-//! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks. A call is slow ("late")
-//! if it takes [`LONG_WAIT`] or longer.
+//! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks. A call is slow if it
+//! takes [`LONG_WAIT`] or longer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +23,7 @@ pub(crate) struct Attempts {
 pub(crate) struct Attempt<'a> {
     attempts: &'a Attempts,
     group: GroupId,
-    /// The member that is to serve the call.
+    /// The member to which the call was last sent.
     member: NodeId,
     /// The time at which `member` got the call.
     sent_to_member_at: Duration,
@@ -33,7 +33,7 @@ pub(crate) struct Attempt<'a> {
 }
 
 impl Attempts {
-    /// Starts timing a call that `member` is to serve.
+    /// Starts timing a call that is sent to `member`.
     pub fn begin(&self, group: GroupId, member: NodeId) -> Attempt<'_> {
         let started_at = now();
         Attempt {
@@ -51,7 +51,7 @@ impl Attempts {
         self.calls.lock().was_recently_slow(now(), group, member)
     }
 
-    /// Returns the groups with a long streak of failed calls, each with the member that was to serve the last one.
+    /// Returns the groups with a long streak of failed calls, each with the member that received the last of those calls.
     pub(super) fn failing(&self) -> BTreeMap<GroupId, NodeId> {
         self.update_calls(|calls| calls.failing(now()))
     }
