@@ -1,8 +1,9 @@
 //! Reads a group back from the bucket, either to restore it or to verify its objects.
 //!
-//! A read *joins* a chain, which means that it merges a full copy (a base) with the incremental uploads (slices) that follow it. A
-//! *line* holds a group's objects between two quorum recoveries or rollbacks. A *run* is one base with all slices before the next
-//! base. A *mark* records when the group reached a revision.
+//! A group's backup consists of full copies (*bases*) and of incremental uploads (*slices*). A restore *joins* a *chain*: it merges
+//! one base with the slices that lead to the restore point. A missing slice is a *hole*.
+//!
+//! A verification divides the objects into *runs*, each of which is a base with all slices before the next base.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -25,7 +26,8 @@ const OBJECTS_AHEAD: usize = 16;
 pub struct Snapshot {
     joined: Joined,
     pub moment: Moment,
-    /// Set if one object contains both the restore point and a change of auth users, in unknown order. Holds that object's time.
+    /// Set if users or roles changed within the object that contains the restore point, so that it is unknown which came first.
+    /// Holds that object's time.
     pub users_changed_by: Option<Time>,
 }
 
@@ -43,7 +45,9 @@ impl Snapshot {
 /// The part of a group's folder that is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
+    /// Only the objects that restore the newest state.
     Newest,
+    /// All objects.
     All,
 }
 
@@ -55,12 +59,13 @@ pub struct Verdict {
     pub newest: Option<Moment>,
     /// The time up to which the bucket has all changes.
     pub complete: Option<Time>,
+    /// The ids of the encryption keys that the objects use.
     pub key_ids: BTreeSet<u64>,
     pub errors: Vec<Error>,
 }
 
 impl Verdict {
-    /// Records the outcome of [`Archive::read_through`].
+    /// Counts one object that was read, and records the id of its encryption key or its error.
     pub fn record(&mut self, key_id: Result<u64, Error>) {
         self.objects += 1;
         match key_id {
@@ -71,7 +76,7 @@ impl Verdict {
 }
 
 impl Archive {
-    /// Lists the objects of these groups. `groups` must be sorted by id.
+    /// Lists the bases and slices (the "pieces") of these groups. `groups` must be sorted by id.
     pub fn history(&self, groups: &[u32]) -> Result<Vec<Listed>, Error> {
         let listings: Result<Vec<_>, _> = groups.iter().map(|group| self.pieces(*group)).collect();
         Ok(listings?.concat())
@@ -95,8 +100,8 @@ impl Archive {
         })
     }
 
-    /// Feeds the plan's objects into `join`. Returns the plan's moment and [`Snapshot::users_changed_by`]. The moment's time is
-    /// the earliest one at which the group had these keys and auth users.
+    /// Feeds the plan's objects into `join`. Returns the restored revision with its time, and [`Snapshot::users_changed_by`]. That
+    /// time is the earliest one at which the group had both these keys and these users.
     pub(crate) fn join(
         &self,
         plan: &Plan,
@@ -112,6 +117,7 @@ impl Archive {
             let download = ahead.pop_front().expect("each object has a download");
             self.read(download, |opened| {
                 verdict.record(Ok(opened.key_id));
+                // A mark records the time at which the group reached a revision.
                 let (marks, digest) = (opened.header.marks.iter(), opened.header.digest);
                 for mark in marks.filter(|mark| mark.revision >= plan.moment.revision) {
                     moment.time = moment.time.min(Time(mark.millis));
@@ -151,7 +157,8 @@ impl Archive {
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
-            // A listing is not atomic, so it can also miss one upload and show the next one.
+            // A listing is not atomic, so it can also miss one upload and show the next one. The errors are final if objects were
+            // only appended. After one repetition they are also final unless the oldest object has changed.
             let new_listing = self.pieces(group)?;
             if new_listing.starts_with(&objects)
                 || (is_repeated && new_listing.first() == objects.first())
@@ -176,6 +183,7 @@ impl Archive {
             (Ok(plan), Extent::Newest) => self.verify_plan(&plan, &mut verdict, progress),
             (planned, _) => verdict.errors.extend(planned.err()),
         }
+        // A line has the objects of one timeline. A quorum recovery or a rollback reuses revisions, and so begins a new timeline.
         for line in lines(objects).filter(|_| extent == Extent::All) {
             runs(line).for_each(|run| self.verify_run(run, &mut verdict, progress));
             let consecutive_runs = runs(line).zip(runs(line).skip(1));
@@ -186,17 +194,19 @@ impl Archive {
                 }));
         }
         if let Some(last) = objects.last().map(|object| object.name) {
+            // The nodes' heartbeat objects state where each group's backup ends. `None` means that the listing ends before that.
             verdict.complete = heartbeats.complete_until(group, objects);
             if verdict.complete.is_none() {
                 let last = Moment::end_of(last);
                 verdict.errors.push(Error::Hole { group, last });
             }
-            // An interrupted deletion leaves slices without a base, but only before the oldest base that retention keeps (the
-            // anchor).
+            // Slices without a base are an error, except before the oldest base that retention keeps (the anchor). There, an
+            // interrupted deletion may have left them.
             let keep = heartbeats.keep();
             let anchor =
                 keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
             let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
+            // `parts` flags the slices that continue no base.
             for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
                 verdict.errors.push(Error::NoOldBase { group, lost });
@@ -233,7 +243,8 @@ impl Archive {
         }
     }
 
-    /// Fails if a slice is missing between a run and the next base. A gap that a compaction has caused is not an error.
+    /// Fails if a slice is missing between a run and the next base. A gap is expected if the group compacted those revisions before
+    /// they were uploaded. The base then lacks the flag `follows_slices`.
     fn verify_no_hole_before_base(&self, run: &[Listed], base: &Listed) -> Result<(), Error> {
         let last = chain_end(run);
         if last.revision < base.name.revision && self.header(base)?.follows_slices {

@@ -94,7 +94,7 @@ impl Raw {
         let flusher = {
             let shared = Arc::clone(&shared);
             std::thread::spawn(move || {
-                if let Err(error) = shared.flush_until_end() {
+                if let Err(error) = shared.flush_until_exit() {
                     *shared.failure.lock() = Some(error);
                     shared.stop.set();
                     shared.batch_done.iter().for_each(increment_and_wake);
@@ -122,7 +122,7 @@ impl Drop for Raw {
 }
 
 impl Shared {
-    fn flush_until_end(&self) -> Result<(), BenchError> {
+    fn flush_until_exit(&self) -> Result<(), BenchError> {
         let (mut buffer, mut position) = (Vec::new(), 0);
         loop {
             self.has_work.store(0, Ordering::SeqCst);
@@ -234,7 +234,7 @@ pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     let start = out.len();
     out.extend_from_slice(&[0; RECORD_HEADER_BYTES]);
     let group = u64::from(append.group);
-    // The two ones stand for the term and the vote of a hard state.
+    // The constants `1, 1` are placeholders for the Raft term and vote.
     for number in [group, append.first, 1, 1, append.commit(), append.count] {
         out.extend_from_slice(&number.to_le_bytes());
     }

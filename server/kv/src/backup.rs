@@ -1,25 +1,27 @@
 //! Backups in etcd's format: the database file that `etcdctl snapshot save` downloads, and from which a new group can start.
 //!
+//! The file is a bbolt database (see `bolt`) with the following buckets. Numbers are big endian. In a transfer, the file is
+//! followed by its SHA-256.
+//!
 //! ```text
 //! bucket    key                                            value                   counterpart in a group
-//! key       revision u64, '_', sub u64, 't' if deleted     KeyValue                a row of `revisions`
-//! lease     id u64                                         leasepb.Lease           a row of `settings`
-//! auth …                                                                           see `auth`
-//! meta      scheduledCompactRev, finishedCompactRev        a key of `key`          the group's state
+//! key       revision u64, '_', sub u64, 't' if deleted     KeyValue                one change of a key
+//! lease     id u64                                         leasepb.Lease           one lease
+//! auth …                                                                           users and roles (module `auth`)
+//! meta      scheduledCompactRev, finishedCompactRev        a revision, as above    the compacted revision
 //!           consistent_index, term                         u64, u64                the source's last entry
 //! alarm, cluster, members, members_removed                                         none: these buckets stay empty
 //! ```
-//! etcd 3.6 also writes a `storageVersion` in `meta`, with which etcd 3.4 does not start. This module omits it, so the file has
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
+//!
+//! etcd 3.6 also writes a `storageVersion` in `meta`, which keeps etcd 3.4 from starting. This module omits it, so the file has
 //! the format of 3.5, which all three versions accept.
 //!
-//! Numbers are big endian. The file is a bbolt database (see `bolt`). In a transfer, its SHA-256 follows it.
-//!
-//! `save` writes such a file from a group, and `restore` reads one. [`legacy`] reads the backups of the first release. Both
-//! readers write the new group's snapshot through `state`. `slice` and `join` write and read the streams of the continuous
-//! backup.
-//!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
-//! rows for everything but keys: leases, users, roles, the name, alarms and options.
+//! The submodules:
+//! - `save` writes such a file from a group, and `restore` reads one.
+//! - [`legacy`] reads the backups of multiraft's first release.
+//! - `state` writes the new group's snapshot for both readers.
+//! - `slice` writes the streams of the continuous backup, and `join` merges them for a restore.
 
 use std::io::{self, Read, Seek};
 

@@ -4,13 +4,13 @@
 //! file     meta, meta, free list, page …         pages have one size; longer content continues in overflow pages
 //! page     id u64, kind u16, elements u16, overflow pages u32, elements …, their keys and values
 //! meta     magic u32, version u32, page size u32, 0 u32, root bucket, free list u64, number of pages u64,
-//!          transaction u64, FNV-1a of those fields u64     the meta page of the later transaction is current
+//!          transaction u64, FNV-1a of those fields u64
 //! branch   key offset u32, key length u32, child page u64
 //! leaf     flags u32 (1: a bucket), key offset u32, key length u32, value length u32
 //! bucket   root page u64, sequence u64           if the root page is 0, the bucket's only page follows inline
 //! ```
 //! Integers are little endian, and offsets are relative to their element. A branch element holds the first key of its child page.
-//! The root bucket lists all other buckets.
+//! The root bucket lists all other buckets. Of the two meta pages, the one with the higher transaction number is current.
 
 use std::io::{self, ErrorKind};
 

@@ -36,8 +36,8 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the peer's current time, or the local time if the two may agree. The returned time is the latest one that the
-    /// reading allows.
+    /// Returns the time for which a peer votes. That is the local time if the reading may agree with it. Otherwise it is the latest
+    /// time that the peer's clock can show now.
     fn vote_of(self, peer: &Reading) -> Duration {
         let [earliest, latest] = [peer.responded_at, peer.requested_at]
             .map(|at| peer.shown + self.monotonic.duration_since(at));
@@ -48,8 +48,8 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the local time, unless at least `quorum` peers are ahead of it or behind it. In that case returns the nearest time
-    /// for which this is no longer so.
+    /// Returns the local time, unless at least `quorum` peers are all ahead of it or all behind it. In that case the time moves
+    /// towards those peers, just until fewer than `quorum` of them are beyond it.
     fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;
@@ -63,10 +63,12 @@ impl LocalClocks {
 
     /// Returns the agreed time. The local clock votes too, so a single peer never decides.
     fn agreed(self, peers: &[Reading]) -> Duration {
+        // The quorum is a majority of all clocks, the local one included.
         self.corrected_by(peers, peers.len().div_ceil(2) + 1)
     }
 
     fn offset_seconds(self, peers: &[Reading]) -> f64 {
+        // The quorum is a majority of the peers alone.
         self.wall.as_secs_f64() - self.corrected_by(peers, peers.len() / 2 + 1).as_secs_f64()
     }
 }
@@ -104,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_majority_overrules_the_own_clock() {
+    fn only_a_majority_overrules_the_local_clock() {
         let (requested_at, seconds) = (Instant::now(), Duration::from_secs);
         // The requests were sent ten seconds ago, and the responses took two seconds.
         let reading = |now: &u64| Reading {

@@ -1,6 +1,7 @@
-//! The planner's limits and thresholds. A fill is the used fraction of a disk, and relief means moving replicas off a full disk.
+//! The limits and thresholds of the planner, which decides which replicas move to which nodes.
 //!
-//! A node's share is its fair part of the load, in proportion to its disk capacity.
+//! The planner *balances* the load, so that each node has its *share*: a part in proportion to its disk capacity. It also moves
+//! replicas off a disk that is too full, which is called *relief*. A disk's *fill* is the used fraction of its capacity.
 
 /// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;
@@ -11,7 +12,7 @@ pub const SENDING_MOVES: usize = 64;
 
 /// The fill up to which balancing adds replicas. It is below [`RELIEF_FILL`], so that balancing never causes relief.
 pub(crate) const BALANCE_FILL: f64 = 0.75;
-/// Above this fill, a disk gives replicas away.
+/// Above this fill, relief moves replicas off a disk.
 pub(crate) const RELIEF_FILL: f64 = 0.8;
 /// Above this fill, a disk takes a replica only as a last resort.
 pub(crate) const MAX_FILL: f64 = 0.9;
@@ -36,13 +37,13 @@ pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
 /// The maximum number of voter sets that are tried for a new group, to find a preferred leader that leads few groups.
 pub(crate) const LEADER_ATTEMPTS: u32 = 4;
-/// A node that leads this fraction more than its share is still accepted as the leader of a new group.
+/// A node may exceed its share of leaders by this fraction, and still become the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
-/// Groups with more voters do not count when the shares of zones are computed.
+/// Balancing does not move groups with more voters than this, and they do not count towards the shares of availability zones.
 pub(crate) const MAX_SHARED_VOTERS: usize = 9;
-/// The maximum length of the chain of a node's predecessors that is checked.
+/// The maximum number of earlier nodes at a node's address that are checked, so that no group gets two voters at one address.
 pub(crate) const MAX_PREDECESSORS: usize = 16;
-/// The maximum number of rounds in a plan, in addition to [`PLAN_ROUNDS_PER_GROUP`].
+/// The maximum number of planner rounds that are simulated to preview the moves, in addition to [`PLAN_ROUNDS_PER_GROUP`].
 pub(crate) const PLAN_ROUNDS: usize = 100;
-/// The further rounds that a plan may take for each group, because large groups move one at a time.
+/// The further rounds that a preview may take for each group, because large groups move one at a time.
 pub(crate) const PLAN_ROUNDS_PER_GROUP: usize = 16;

@@ -1,6 +1,7 @@
 //! Opens the backup of one cluster for a command, and reads tenants from it. The blocking calls run on separate threads.
 //!
-//! The *directory* is the cluster's metadata group. Its id identifies the cluster, and its *records* describe the groups.
+//! The backup includes the cluster's *directory*, its metadata group. The directory's id identifies the cluster, and its *records*
+//! describe the groups. A *tenant* is the user of a group, and gets a new group each time that its data is replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ pub type Printer = fn(&str);
 /// Where a command finds a backup.
 pub struct Location {
     pub access: Access,
-    /// The directory id of the cluster.
+    /// The cluster's directory id, if the user has given one.
     pub directory: Option<u64>,
     /// Whether opening fails if the directory's records are unreadable.
     pub needs_records: bool,
@@ -45,9 +46,10 @@ pub struct Source {
     /// The command's name, for error messages.
     pub what: &'static str,
     pub tenants: Arc<Tenants>,
-    /// The number of bytes of state that were read so far.
+    /// The number of bytes of group data that were read so far.
     pub read: Arc<AtomicU64>,
     pub(super) note: Printer,
+    /// Cancels the bucket's pending calls when it is dropped.
     _closer: Closer,
 }
 
@@ -79,7 +81,7 @@ pub async fn with_progress<T>(
 
 impl Source {
     /// Reads a restore point of a tenant for `backup export`. A group that is given by id can be read without the directory's
-    /// records.
+    /// records. `point` is as in [`Self::fetch`].
     pub async fn export(
         mut location: Location,
         group: &GroupRef,
@@ -119,6 +121,7 @@ impl Source {
             read.map_err(|error| error.to_string())
         });
         let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
+        // This fails if the newest records were uploaded and then lost.
         if let Err(error) = tenants.complete_until() {
             note(&format!("warning: {error}"));
         }
@@ -150,7 +153,7 @@ impl Source {
         (self.note)(&format!("warning: {}", escape(text.as_bytes())));
     }
 
-    /// Warns of the `stored` groups that the directory's records lack.
+    /// Warns of the groups in the bucket (`stored`) that the directory's records lack.
     pub(super) fn warn_of_unrecorded(&self, stored: &[u32]) {
         let mut unrecorded: BTreeSet<u32> = stored.iter().copied().collect();
         for group in self.tenants.groups() {
@@ -166,7 +169,7 @@ impl Source {
         }
     }
 
-    /// Warns of the `stored` groups that a rollback of the directory has dropped, and that are not `wanted`.
+    /// Warns of the groups in the bucket (`stored`) that a rollback of the directory has dropped, unless they are `wanted`.
     pub(super) fn warn_of_dropped(&self, stored: &[u32], wanted: &[GroupRecord]) {
         let dropped = self
             .tenants
@@ -224,7 +227,10 @@ impl Source {
         }
     }
 
-    /// Reads and checks all objects of a point, and prints its warnings. [`Wanted::accepts_older`] explains the last argument.
+    /// Reads and checks all objects of a restore point, and prints its warnings.
+    ///
+    /// `timeline` selects one of the group's histories, of which a quorum recovery or a rollback leaves several. `None` allows any.
+    /// With `accepts_older`, an older point is taken if a missing or unreadable object makes `point` unreachable.
     pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
@@ -232,7 +238,7 @@ impl Source {
         accepts_older: bool,
     ) -> Result<(Choice, Snapshot), Error> {
         let tenant = tenant_of(&lineage[0], self.directory());
-        // At that time, the tenant may have had a replacement group that a rollback has undone since.
+        // At the requested time, the tenant may have used a group that a rollback of the directory has dropped since.
         let undone = match point {
             Point::At(time) => self.work(move |it| it.undone_at(tenant, time)).await?,
             Point::Newest | Point::Revision(_) => None,
@@ -247,6 +253,7 @@ impl Source {
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
         let (mut choice, snapshot) = reading.await?;
+        // `highest` is the highest revision that any of the tenant's groups has used.
         let first_revisions = lineage.iter().map(|group| group.first_revision);
         choice.highest = first_revisions.fold(choice.highest, i64::max);
         // A rollback may have undone a replacement of this tenant. The revisions of that group must not be used again either.

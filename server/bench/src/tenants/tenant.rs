@@ -25,8 +25,8 @@ use crate::internal::Error;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bounds for the objects and the bytes in one transaction of the initial load.
-const FILL_KEYS: usize = 50;
-const FILL_BYTES: usize = 1 << 20;
+const LOAD_BATCH_OBJECTS: usize = 50;
+const LOAD_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
@@ -59,7 +59,7 @@ pub(super) struct Tenant {
     /// The collector of all tenants' latencies and failures.
     pub tally: Arc<Tally>,
     pub objects: Vec<Object>,
-    /// The connections: a single one, or one for each kind with `--client-per-kind`.
+    /// The connections: a single one, or with `--client-per-kind` one for each Kubernetes resource kind.
     pub clients: Vec<Mutex<Client>>,
     /// The origin of timestamps. Each value starts with the scheduled time of its write, in nanoseconds since this instant.
     pub time_origin: Instant,
@@ -110,12 +110,13 @@ impl Tenant {
             tenant.clients.push(Mutex::new(client?));
         }
         tenant
-            .fill()
+            .load_objects()
             .await
             .map_err(|status| tenant.refusal(&status))?;
         Ok(Arc::new(tenant))
     }
 
+    /// Converts a failed call into an error of the benchmark.
     pub fn refusal(&self, status: &Status) -> Error {
         Error::refused(WHAT, self.describe(status))
     }
@@ -173,7 +174,7 @@ impl Tenant {
         self.clients[kind % self.clients.len()].lock().clone()
     }
 
-    /// Returns a put of a random value, which starts with the write's scheduled time `scheduled_at`.
+    /// Returns a put of a random value. The value starts with `scheduled_at`, from which a watcher computes the event's latency.
     fn put(&self, object: usize, scheduled_at: Instant) -> RequestOp {
         let mut value = vec![0; self.args.value_size as usize];
         rand::rng().fill_bytes(&mut value);
@@ -196,10 +197,10 @@ impl Tenant {
     }
 
     /// Writes each object once.
-    async fn fill(&self) -> Result<(), Status> {
+    async fn load_objects(&self) -> Result<(), Status> {
         let (client, batch_size) = (
             self.client(0),
-            FILL_KEYS.min(FILL_BYTES / self.args.value_size as usize),
+            LOAD_BATCH_OBJECTS.min(LOAD_BATCH_BYTES / self.args.value_size as usize),
         );
         for first in (0..self.objects.len()).step_by(batch_size) {
             let objects = first..self.objects.len().min(first + batch_size);
@@ -240,7 +241,7 @@ impl Tenant {
         self.objects.iter().filter(is_unseen).count() as u64
     }
 
-    /// Starts calls until `end`, whether or not the earlier ones have ended.
+    /// Starts calls of one type at the configured rate until `end`, without waiting for the earlier ones.
     pub async fn drive(self: Arc<Self>, call: Call, end: Instant) {
         let mean_seconds = match call {
             Call::Write => self.args.writes.recip(),

@@ -1,6 +1,6 @@
 //! A client for the Directory service. The directory is the Raft group that has the records of a cluster's nodes and groups.
 //!
-//! An enrolled node is one that the directory has recorded. A survey is the directory's report of the cluster's state.
+//! A node is *enrolled* once the directory has recorded it. The client can use any enrolled node.
 
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{
@@ -15,7 +15,7 @@ use crate::{Channel, Client, Error, Failover, GroupRef, Options};
 
 /// A connection to a node that is enrolled in a directory.
 pub struct Directory {
-    /// The state of the cluster at the time of the connection.
+    /// The directory's report of the cluster's state, fetched when the connection was made.
     pub survey: SurveyResponse,
     pub(super) client: Client,
     pub(crate) options: Options,
@@ -107,13 +107,13 @@ impl Directory {
         fetch_record(self.what, &self.client, group).await
     }
 
-    /// Enrols running nodes.
+    /// Enrols running nodes in the directory, together with their groups.
     pub async fn adopt(&self, request: AdoptRequest) -> Result<AdoptResponse, Error> {
         self.call_long_running(request, DirectoryClient::adopt)
             .await
     }
 
-    /// Returns the replica moves that the planner will make.
+    /// Returns the replica moves that the directory plans to make.
     pub async fn plan(&self, request: PlanRequest) -> Result<PlanResponse, Error> {
         self.call_long_running(request, DirectoryClient::plan).await
     }
@@ -130,33 +130,33 @@ impl Directory {
             .await
     }
 
-    /// Deletes a group: seals it against clients and frees its name.
+    /// Deletes a group: it refuses all clients from then on, and its name becomes free.
     pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::delete_group)
             .await
     }
 
-    /// Reactivates a deleted group that has not been purged yet.
+    /// Reactivates a deleted group whose data has not been erased yet.
     pub async fn undelete_group(&self, request: UndeleteGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::undelete_group)
             .await
     }
 
-    /// Performs one step of replacing a group with an import.
+    /// Performs one step of replacing a group with a new group that holds imported data.
     #[doc(hidden)]
     pub async fn replace_group(&self, request: ReplaceGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::replace_group)
             .await
     }
 
-    /// Performs one step of a restore that replaces no group.
+    /// Performs one step of restoring a backup into a new group that replaces no existing one.
     #[doc(hidden)]
     pub async fn restore_group(&self, request: RestoreGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::restore_group)
             .await
     }
 
-    /// Changes a node's desired state (its "wish").
+    /// Changes a node's desired state, such as maintenance.
     pub async fn update_node(&self, request: UpdateNodeRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::update_node)
             .await
@@ -177,6 +177,7 @@ impl Directory {
             Request<M>,
         ) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
+        // `for_work` selects the longer timeout, and `answer` waits for the response until then.
         let client = self.client.clone().for_work();
         let (mut stub, request) = (client.directory(), client.request(message));
         client.answer(self.what, method(&mut stub, request)).await

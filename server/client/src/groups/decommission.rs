@@ -35,7 +35,7 @@ pub async fn decommission(
     ask_peers(&mut survey, node, options).await;
     let (mut removed, mut left) = (0, 0);
     for (group_id, (index, replica)) in replicas_to_ask(node, &survey.statuses) {
-        // No other member has responded, so the removal would only wait a minute for a quorum.
+        // Only the leaving node has reported this group. The removal would wait a minute for a quorum, and fail.
         if !is_among_endpoints
             && survey.statuses[index].node_id == node
             && replica.members.len() > 1
@@ -69,13 +69,14 @@ pub async fn decommission(
 #[doc(hidden)]
 pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = survey.silent.iter().cloned().collect();
-    // The peers whose address was refused: it may not receive the credentials, or a different node responds there.
+    // The peers whose advertised address was rejected: the token must not be sent there, or a different node responds there.
     let mut refused_peers = BTreeSet::new();
     while let Some(peer) = unsurveyed_peers(&survey.statuses)
         .find(|peer| !peer.api_address.is_empty() && tried.insert(peer.api_address.clone()))
     {
         match fetch_peer_status(&peer, survey.statuses[0].cluster_id, options).await {
             Ok((client, status)) => {
+                // `for_work` selects the timeout for long-running calls.
                 survey.clients.push(client.for_work());
                 survey.statuses.push(status);
             }
@@ -88,7 +89,7 @@ pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
             Err(_) => {}
         }
     }
-    // A silent endpoint already fails the command. Its node id is unknown, so that node would be listed twice.
+    // An endpoint that has not responded already fails the command. Its node id is unknown, so it would be listed again as a peer.
     if !survey.silent.is_empty() {
         return;
     }
@@ -99,7 +100,7 @@ pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
     survey.silent.extend(missing);
 }
 
-/// Returns the peers of these nodes that are not among them. A peer appears once for each node that lists it.
+/// Returns the peers that `statuses` mention, but whose own status is missing. A peer appears once for each node that lists it.
 fn unsurveyed_peers(statuses: &[StatusResponse]) -> impl Iterator<Item = PeerStatus> + use<> {
     let surveyed: BTreeSet<u32> = statuses.iter().map(|status| status.node_id).collect();
     let peers = statuses.iter().flat_map(|status| &status.peers);
@@ -114,6 +115,7 @@ async fn fetch_peer_status(
     cluster_id: u64,
     options: &Options,
 ) -> Result<(Client, StatusResponse), Error> {
+    // `connect_named` refuses an advertised address that must not receive the token.
     let client = Client::connect_named(&peer.api_address, options).await?;
     let status = client.status(&[]).await?;
     if (status.cluster_id, status.node_id) == (cluster_id, peer.node_id) {

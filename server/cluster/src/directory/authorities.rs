@@ -1,4 +1,5 @@
-//! The public keys of a tenant's own certificate authorities (CAs), which are stored in its group's record.
+//! The public keys of the certificate authorities (CAs) of a tenant, which is the user of one group. The keys are stored in the
+//! group's record in the directory, the cluster's metadata group.
 //!
 //! Each rotation of a tenant's credentials starts a new generation, which has its own CA. The group's policy names the newest
 //! generation, and the oldest one that is still valid.

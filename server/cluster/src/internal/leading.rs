@@ -1,9 +1,8 @@
-//! The stateless decisions of the directory's leader: whether it may lead, which records an operator's request (an `Order`)
-//! changes, and when that request is complete.
+//! The stateless decisions of the directory's leader: whether it may lead, which records a request (an `Order`) changes, and when
+//! that request is complete.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. Each node has a copy of the records. The
-//! directory's generation rises with each recovery from a lost quorum. A sealed group refuses all clients, and a successor is the
-//! import that replaces a group.
+//! The *directory* is the Raft group that stores the records of all nodes and groups. Each node also keeps a *copy* of the records.
+//! A *recovery* replaces a directory that has lost its quorum, and raises its `generation`.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
@@ -30,10 +29,11 @@ pub fn divergent_histories_error() -> Status {
     )
 }
 
-/// Fails unless a node with this `copy` may lead the directory's `group`, whose log has the cluster record `log`.
+/// Checks that a node may lead the directory's Raft group `group`. `log` is the cluster record according to that group's log, and
+/// `copy` is the one in the node's own copy.
 ///
-/// A copy is ahead of the log after a recovery, or after the log was rolled back. A leader would then give out ids and
-/// revisions a second time.
+/// The copy is ahead of the log after a recovery, or after the log was rolled back. Such a node must not lead, because it would
+/// give out ids and revisions a second time.
 pub(super) fn check_log(
     group: GroupId,
     log: &ClusterRecord,
@@ -48,10 +48,10 @@ pub(super) fn check_log(
     ))
 }
 
-/// Returns the nodes that do not report, and with which the leader therefore compares copies. The side with the newer copy sends
-/// it to the other.
+/// Returns the nodes with which the leader compares its copy of the records, because they send it no health reports. The side with
+/// the newer copy sends it to the other.
 ///
-/// The list includes nodes that a recovery has retired, because they may still run the former directory among themselves.
+/// The list includes nodes that a recovery has retired (removed for good), because they may still run the former directory.
 pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
     let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
@@ -72,7 +72,7 @@ pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     nodes.filter(|node| *node != leader).collect()
 }
 
-/// Whether an order depends on the nodes' health, and so waits for their first reports.
+/// Whether an order depends on the nodes' health. The leader delays such an order until it has their first health reports.
 pub fn needs_reports(order: &Order) -> bool {
     use Order::{Adopt, Barrier, Enrol, Register, Survey, UpdateCluster};
     !matches!(
@@ -81,7 +81,8 @@ pub fn needs_reports(order: &Order) -> bool {
     )
 }
 
-/// Returns the change for an order. An adoption needs the nodes' descriptions, so [`Directory::enrol`] handles it separately.
+/// Returns the change of the records that an order causes. `Adopt` adds running nodes to the cluster and needs their descriptions,
+/// so [`Directory::enrol`] handles it separately.
 pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
     match order {
         Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
@@ -101,14 +102,18 @@ pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Resu
     }
 }
 
-/// The progress of an order that has changed a group's record. A rename or deletion must also enter the group's own log.
+/// The progress of an order that has changed a group's record.
+///
+/// A rename, deletion or replacement must also be written to the group's own log. That entry is called a *fence*, and the record's
+/// `pending` field is set until then.
 #[derive(Debug)]
 pub enum Completion<'a> {
     /// The order is complete.
     Done(&'a GroupRecord),
-    /// The group has not yet logged its new name or the removal of its seal. No other operation depends on that entry.
+    /// The fence is not logged yet, but no other operation depends on it. It gives the group a name, or lets it serve again.
     Unlogged(&'a GroupRecord),
-    /// The group has not yet logged the loss of its name or tenant. The status is the error for a caller that stops waiting.
+    /// The fence is not logged yet, and it takes away the group's name or clients. The status is the error for a caller that stops
+    /// waiting.
     Pending(Status),
 }
 
@@ -123,12 +128,14 @@ pub fn completion<'a>(
         Some(_) => Completion::Unlogged(record),
         None => Completion::Done(record),
     };
-    let is_reserved = record
+    // A sealed group must refuse all clients, because it is deleted or replaced. `pending.names` are the group's former names.
+    let blocks_name_or_tenant = record
         .pending
         .as_ref()
         .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
     Ok(match order {
         Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
+        // `successor` is the id of the group that replaces this one, or 0 if there is none.
         Order::ReplaceGroup(request) if request.successor != record.successor => {
             return Err(Status::aborted(format!(
                 "group {} was not replaced: another command came between",
@@ -138,7 +145,7 @@ pub fn completion<'a>(
         Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
             by_pending_fence(catalog.find(&request.successor.to_string())?)
         }
-        _ if is_reserved => Completion::Pending(Status::failed_precondition(format!(
+        _ if blocks_name_or_tenant => Completion::Pending(Status::failed_precondition(format!(
             "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
              completes when most of the nodes {} take writes, or when the command is repeated with --force",
             label(record),

@@ -4,9 +4,8 @@
 //!
 //! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. *Settings* are the
-//! rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum of a group's state:
-//! a sum of the hashes of its rows.
+//! A stream has two kinds of rows: the changes of keys, and the *settings* at its end (leases, users, roles, the name, alarms and
+//! options). It may come with a *digest*, the sum of the hashes of the changes that the group had kept, which verifies the result.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
@@ -29,8 +28,8 @@ use crate::settings::Rows;
 use crate::snapshot::Reader;
 use crate::span::Span;
 
-/// The TTL for a lease that began and ended within one slice, and is thus in no stream. Without a lease its keys would never
-/// expire.
+/// The TTL for a lease that began and ended within one slice, and is therefore in no stream's settings. The restore recreates such
+/// a lease, because its keys would otherwise never expire.
 const UNKNOWN_LEASE_SECONDS: i64 = 60;
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -51,13 +50,13 @@ pub enum Ending {
 pub enum Users {
     /// They are the same at both ends of the stream.
     Unchanged,
-    /// The stream has changed them, and the point gets those of the stream's end.
+    /// The stream has changed them, and the restore uses the version at the stream's end.
     Changed,
-    /// The stream has changed them, and it is unknown whether before or after the point.
+    /// The stream has changed them, either before or after the restore point.
     Uncertain,
 }
 
-/// A change in the scratch file.
+/// A change that was written ("spooled") to the scratch file.
 struct Spooled {
     revision: Revision,
     lease: i64,
@@ -75,8 +74,8 @@ pub struct Join {
     keys: Keys,
     settings: Rows,
     users: Users,
-    /// For the last stream with a digest: its compacted revision, and the sum of the hashes of the changes that this compaction
-    /// must drop. That sum is the difference between all changes read so far and the digest.
+    /// The compacted revision of the last stream with a digest, and the sum of hashes that this compaction must remove. The index
+    /// here is never compacted, so its sum exceeded the digest by exactly that amount.
     digest_check: Option<(i64, Sum)>,
     scratch: Option<BufWriter<File>>,
     /// The changes in the scratch file, in revision order.
@@ -87,7 +86,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text.into())
 }
 
-/// Whether these settings enable authentication.
+/// Whether these settings enable authentication. They then contain the key that signs tokens.
 fn has_auth(rows: &Rows) -> bool {
     rows.iter().any(|(key, value)| {
         matches!(
@@ -132,7 +131,8 @@ impl Join {
         }
     }
 
-    /// Reads the base, or the next slice. Returns the stream's revision and index. Damage is an [`ErrorKind::InvalidData`].
+    /// Reads the base, or the next slice. Returns the revision and the log index at the stream's end. A damaged stream gives
+    /// [`ErrorKind::InvalidData`].
     pub fn add(
         &mut self,
         stream: &mut dyn Read,
@@ -151,6 +151,7 @@ impl Join {
                 settings.insert(row.key.to_vec(), row.value.to_vec());
                 continue;
             }
+            // A revision's `main` part numbers the write request. One request can have several changes.
             let revision = revision_of(row.key).expect("the reader has checked it");
             // The slices of a deposed leader overlap those of the next leader.
             if Some(revision.main) <= previous_end {
@@ -249,6 +250,7 @@ impl Join {
     }
 
     /// Whether the streams, followed by the changes in `cut` (a point-in-time view of the live group), produce that group's digest.
+    /// If so, the live group continues the history in the backup.
     pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
         cut.each_change(|change| self.record(change.revision, change.row()))?;
         Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))

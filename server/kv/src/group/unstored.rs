@@ -4,12 +4,14 @@ use multiraft_engine::types::Index;
 
 /// Counts a group's edits, and how many of them are stored.
 ///
-/// An *edit* is a change of the group's state, such as a put. Replaying it would need the index of keys or would delay a restart,
-/// so it must be stored before the index is unloaded. An entry that only advances the applied index is not an edit.
+/// An *edit* is a change of the group's state, such as a put. An entry that only advances the applied index is not an edit.
+///
+/// Edits must be stored before the group's in-memory index of keys is unloaded. Replaying them from the log would need that index,
+/// or would delay a restart.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unstored {
     edits: u64,
-    /// The number of the last edit that changed a name, a user, a role or an alarm.
+    /// The value of `edits` after the last edit that changed a name, a user, a role, an alarm or the group's options.
     urgent_edit: u64,
     stored_edits: u64,
     stored_applied: Index,
@@ -30,8 +32,8 @@ impl Unstored {
         self.edits += 1;
     }
 
-    /// Marks the last edit as urgent because it affects access to the group. After a crash it must be in force before the log
-    /// replays.
+    /// Marks the last edit as urgent, so that a checkpoint follows at once. Such an edit affects access to the group, so after a
+    /// crash it must be in force even before the log is replayed.
     pub fn mark_urgent(&mut self) {
         self.urgent_edit = self.edits;
     }

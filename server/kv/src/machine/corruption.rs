@@ -1,8 +1,8 @@
-//! The machine's part in comparing the states of a group's members (see `compare.rs`), and the CORRUPT alarm. A *check* is a log
-//! entry of such a comparison, and a *fingerprint* is the hash that a member reports.
+//! The state machine's part in detecting replicas whose data differs, and the CORRUPT alarm that marks such a replica.
 //!
-//! The *digest* is a checksum of a group's state: a sum of the hashes of its rows. A *slot* holds one group's in-memory state and
-//! its locks.
+//! The members of a group compare their states through log entries, called *checks* (see `compare.rs`). One check begins a
+//! comparison, and in later checks each member reports a hash of its state at that entry. In a comparison of *digests* (the
+//! checksums over all rows of a group), that hash is called the member's *fingerprint*.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -21,8 +21,8 @@ use crate::group::Group;
 use crate::rows::Setting;
 use crate::txn::Writer;
 
-/// The capacity of the channel of applied checks. On overflow, as in a replay after a start, the oldest are dropped, and later
-/// comparisons replace them. A node with 10,000 busy groups applies 1,000 checks a second.
+/// The capacity of the channel of applied checks. A node with 10,000 busy groups applies 1,000 checks a second. The channel may
+/// overflow during the replay after a start. It then drops the oldest checks, and later comparisons make up for them.
 pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 
 /// The groups that applied a check while there was no subscriber.
@@ -51,8 +51,8 @@ impl KvMachine {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
-    /// Returns the loaded groups among `groups`, each with its newest revision and whether a member has the CORRUPT alarm. A
-    /// group that was not used since the start has not changed since then.
+    /// Returns each of `groups` that is loaded, with its newest revision and whether a member has the CORRUPT alarm. The others
+    /// are skipped: a group that was not used since the node started has not changed either.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let describe = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
@@ -64,6 +64,7 @@ impl KvMachine {
     /// Returns the groups that were opened, restored or changed since their last comparison of digests, or in which a member has
     /// the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
+        // A slot holds one group's in-memory state and its locks.
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
             slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)

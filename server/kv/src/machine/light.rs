@@ -16,6 +16,7 @@ const MAX_TXN_PARTS: usize = 16;
 
 /// Whether an entry is light. The group's index must be loaded, and this entry must be the next one to apply.
 pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
+    // The first entry of a term is not light. Applying it also restarts the clock of the group's leases.
     if entry.kind != EntryKind::Normal || entry.term != group.state.term {
         return false;
     }
@@ -34,13 +35,14 @@ pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     }
 }
 
-/// Whether the newest value of a key can be read without the disk. That stays true if the key is changed.
+/// Whether the newest value of a key can be read without the disk. A write to the key keeps this true.
 fn is_in_memory(group: &Group, name: &[u8]) -> bool {
     let live = group.keys.get(name).filter(|key| key.is_live());
     live.is_none_or(|key| group.in_memory_of(Some(key), key.modified).is_some())
 }
 
 fn is_light_put(group: &Group, put: &PutRequest) -> bool {
+    // `ignore_value` needs the old value. With authentication, a lease needs a check of the rights to all its keys.
     !put.ignore_value
         && (put.lease == 0 || !group.auth.is_enabled())
         && (!put.prev_kv || is_in_memory(group, &put.key))
@@ -51,9 +53,9 @@ fn is_light_delete(group: &Group, delete: &DeleteRangeRequest) -> bool {
 }
 
 fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
-    let is_indexed = |compare: &Compare| compare.range_end.is_empty() && !compares_value(compare);
+    let needs_only_index = |compare: &Compare| compare.range_end.is_empty() && !compares_value(compare);
     if txn.compare.len() + txn.success.len() + txn.failure.len() > MAX_TXN_PARTS
-        || !txn.compare.iter().all(is_indexed)
+        || !txn.compare.iter().all(needs_only_index)
     {
         return false;
     }

@@ -4,8 +4,7 @@
 //! changes to the store) happens. A restore then creates an empty tree, and writes the snapshot into it as one batch. A crash
 //! leaves the old state, the empty tree or the new state.
 //!
-//! A *slot* holds one group's in-memory state and its locks. The *summary* is the row with a group's applied index, revisions,
-//! checksums and totals. The *digest* is a checksum of a group's state: a sum of the hashes of its rows.
+//! A *slot* holds one group's in-memory state and its locks. A *tree* is the LSM tree that stores the group's rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,6 +28,7 @@ impl KvMachine {
         inner.discard(group);
         inner.store.remove(group)?;
         inner.slots.write().remove(&group);
+        // Port 0 removes the group's own client port.
         inner.ports.update(group, 0);
         Ok(())
     }
@@ -46,6 +46,7 @@ impl KvMachine {
         let inner = &self.inner;
         let _guard = inner.replace_locks.lock_group(group);
         let mut reader = Reader::open(from).map_err(|error| {
+            // `is_newer` means that a later release has written the snapshot.
             if is_newer(&error) {
                 RestoreError::Group(GroupError::NewerVersion(error.to_string()))
             } else {
@@ -56,21 +57,25 @@ impl KvMachine {
         check_position(state, index, term)?;
         let slot = inner.discard(group);
         inner.store.clear(group).map_err(local_error)?;
+        // The summary row holds the group's applied index, revisions, checksums and totals. Each written row is added to it.
         let mut summary = Summary::without_rows(state);
+        // The 0 is the estimated size of the batch. Only the fixed overhead of a write is reserved in advance.
         let written = inner.store.write(group, 0, |batch| {
             while let Some(row) = reader.next().map_err(Failure::Snapshot)? {
                 batch.put_row(row.kind, row.key, row.value, &mut summary)?;
             }
             Ok(batch.put_summary(summary)?)
         });
+        // `Unknown` means that nothing is in memory. Unlike `Discarded`, it allows the group to be loaded.
         *slot.memory.write() = Memory::Unknown;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
             Failure::Store(error) => local_error(inner.store.device().classify_error(group, error)),
         })?;
         slot.newest_revision.send_replace(state.revision);
+        // Other groups are unloaded until this group's index of keys fits in memory.
         inner.evict_indexes(summary.changes);
-        // Loading verifies the stored rows against the snapshot's digest. Loading here also keeps the apply stage from waiting for
+        // Loading verifies the stored rows against the snapshot's checksum. Loading here also keeps the next entry from waiting for
         // it later.
         (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(local_error)
     }
@@ -96,6 +101,7 @@ impl Inner {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
             let mut memory = slot.memory.write();
             let discarded = std::mem::replace(&mut *memory, Memory::Discarded);
+            // This drops the entries that waited for the group to load, and updates the slot's copies of its state.
             *slot.deferred.lock() = Deferred::default();
             slot.publish(&memory);
             discarded
@@ -106,7 +112,7 @@ impl Inner {
     }
 }
 
-/// Converts an error that is not the snapshot's fault, but that of the group's local rows or of the store.
+/// Converts an error in the group's local rows or in the store, as opposed to an error in the snapshot.
 fn local_error(error: impl Into<KvError>) -> RestoreError<KvError> {
     StateError::from(error.into()).into()
 }

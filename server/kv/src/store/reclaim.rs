@@ -1,14 +1,13 @@
-//! Reclaims the disk space of deleted rows, in two stages:
+//! Reclaims the disk space of deleted rows ("garbage") in a group's LSM tree.
+//!
+//! The tree keeps its rows in sorted files, the *tables*, and its long values in separate *value files*. There are two stages:
 //!
 //! 1. A merge of all tables drops the deleted rows, and the value files without live values.
 //! 2. If the other value files hold too much garbage, their live values are rewritten. This runs in steps that fit
 //!    the free space, so it works on a nearly full disk.
 //!
 //! Each step reserves its space first, so the rewrites of several groups do not plan with the same free bytes.
-//!
-//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values. A *view* is a point-in-time reader that keeps
-//! its files from being deleted. A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are
-//! *unstored*.
+//! A replaced file stays on disk while a *view* (a point-in-time reader) still uses it.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -23,7 +22,7 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 use crate::rows::key;
 
-/// The maximum bytes that one step rewrites. The group's checkpoints wait for a step.
+/// The maximum bytes that one step rewrites. A step blocks the group's checkpoints, which write its in-memory changes to the tree.
 const STEP_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 /// How long a rewrite waits for the readers of the files that it has replaced.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,9 +32,9 @@ const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 /// How much garbage justifies a rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// Garbage is a third of the tree. A deleted byte thus costs at most two rewritten ones.
+    /// Garbage is at least a third of the tree. A deleted byte thus costs at most two rewritten ones.
     Amortized,
-    /// Garbage is a sixteenth of the tree. This applies while the disk is nearly full.
+    /// Garbage is at least a sixteenth of the tree. This applies while the disk is nearly full.
     Eager,
     /// Any amount of garbage is reclaimed.
     Complete,
@@ -60,12 +59,12 @@ impl GarbageStats {
     pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
         let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
         let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
-        // A merge does not reset the row, so it is ignored once no tombstone is left.
+        // A merge does not reset the stored count of deleted bytes, so the count is ignored once no tombstone is left.
         let row = row.filter(|_| lsm.tombstone_count() > 0);
         Ok(Self::measure(lsm).with_deleted(row.map_or(0, u64::from_le_bytes)))
     }
 
-    /// Measures everything but `deleted_bytes`, which the library does not track.
+    /// Measures everything but `deleted_bytes`, which `lsm_tree` does not track.
     pub fn measure(lsm: &AnyTree) -> Self {
         let version = lsm.current_version();
         Self {
@@ -125,32 +124,34 @@ impl Tree {
         if !values_only.justifies_rewrite(effort) {
             return Ok(());
         }
-        let mut next = Some(Slice::empty());
-        while next.is_some() && !self.is_retired() && !space.is_stopping() {
+        let mut next_key = Some(Slice::empty());
+        // A retired tree is one that is marked as deleted.
+        while next_key.is_some() && !self.is_retired() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             // `room_to_rewrite` is the free space that rewrites may use. The minimum of 1 makes each round copy at least one value.
             let mut free_bytes = space.account.room_to_rewrite().max(1);
             while free_bytes > 0
-                && let Some(first) = next.take()
+                && let Some(first) = next_key.take()
             {
                 let bytes = free_bytes.min(STEP_BYTES);
-                next = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
+                next_key = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
                 free_bytes = (free_bytes - bytes).min(space.account.room_to_rewrite());
             }
             self.merge_all_tables(space)?;
-            if next.is_some() && !self.wait_for_old_views() {
+            if next_key.is_some() && !self.wait_for_old_views() {
                 break; // a backup keeps the old files, so further steps would only fill the disk
             }
         }
         Ok(())
     }
 
-    /// Waits briefly for the views of older versions, and deletes the files that they pinned. Returns whether that succeeded.
+    /// Waits briefly for the views of older versions to close, and deletes the files that they used. Returns whether it succeeded.
     fn wait_for_old_views(&self) -> bool {
         let started_at = Instant::now();
         while self.has_old_views() && started_at.elapsed() < VIEW_TIMEOUT {
             thread::sleep(VIEW_TIMEOUT / 100);
         }
+        // An empty change deletes the versions that have no readers.
         !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
 
@@ -164,6 +165,7 @@ impl Tree {
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
+                // The merge fails early if the disk lacks the space for them.
                 space.check(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
                 catch_panic(|| lsm.major_compact(TABLE_BYTES, watermark))?;
                 // An old view may have kept deleted rows in the merged tables.
@@ -186,10 +188,10 @@ impl Tree {
 /// Rewrites about `bytes` of the rows in value files, from the key `first` on. Returns the key at which to continue.
 fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
     let mut batch = Batch::begin(lsm)?;
-    let mut next = None;
+    let mut next_key = None;
     for row in lsm.range(first.clone().., SeqNo::MAX, None) {
         if bytes == 0 {
-            next = Some(row.key()?);
+            next_key = Some(row.key()?);
             break;
         }
         let (key, value) = row.into_inner()?;
@@ -204,5 +206,5 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
         }
     }
     batch.finish()?;
-    Ok(next)
+    Ok(next_key)
 }

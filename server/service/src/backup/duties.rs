@@ -21,7 +21,8 @@ pub(super) struct Duties<V> {
 }
 
 impl<V: PartialEq> Duties<V> {
-    /// Returns the groups to upload. `led` has the groups that the node leads at present.
+    /// Returns the groups to upload. `led` has the groups that the node leads at present. `version` returns a group's current
+    /// version, or `None` if that is unavailable, which counts as a change.
     pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
         led.retain(|group, _| {
             version(*group)
@@ -37,18 +38,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stopping_node_keeps_its_groups_and_takes_only_changed_ones() {
-        let [given, regained, idle, written, busy, new] = [1, 2, 3, 4, 5, 6].map(GroupId);
+    fn a_stopping_node_uploads_the_groups_it_led_and_newly_led_groups_that_changed() {
+        let [transferred, regained, idle, written, unreadable, new] = [1, 2, 3, 4, 5, 6].map(GroupId);
         let duties = Duties {
-            led: [given, regained].map(|it| (it, Term(1))).into(),
-            versions: [given, regained, idle, written, busy]
+            led: [transferred, regained].map(|it| (it, Term(1))).into(),
+            versions: [transferred, regained, idle, written, unreadable]
                 .map(|it| (it, 0))
                 .into(),
         };
-        let led = [regained, idle, written, busy, new].map(|it| (it, Term(3)));
+        let led = [regained, idle, written, unreadable, new].map(|it| (it, Term(3)));
         let version =
-            |group| (group != busy).then_some(u8::from([regained, written].contains(&group)));
-        let want = [(given, 1), (regained, 1), (written, 3), (busy, 3), (new, 3)];
+            |group| (group != unreadable).then_some(u8::from([regained, written].contains(&group)));
+        let want = [(transferred, 1), (regained, 1), (written, 3), (unreadable, 3), (new, 3)];
         assert_eq!(
             duties.shipped(led.into(), version),
             want.map(|(group, term)| (group, Term(term))).into()

@@ -7,9 +7,9 @@ use super::EtcdMember;
 /// Whether a node serves many groups, or acts as one etcd member.
 #[derive(Debug)]
 pub(crate) enum Mode {
-    /// Any number of groups. A request selects one, and the clients' roles on the node guard the node's own services.
+    /// The node serves any number of groups, and each request selects one. Node-level roles control access to its own services.
     Groups,
-    /// One group, in the place of an etcd member.
+    /// The node serves one group, as a replacement for an etcd member.
     EtcdMember(Box<EtcdMember>),
 }
 
@@ -21,12 +21,13 @@ impl Mode {
         }
     }
 
-    /// Returns the group that serves every request. `None` if a port, metadata, a host name or a certificate selects the group.
+    /// Returns the group that serves every request. Returns `None` if each request selects its group, by port, gRPC metadata, host
+    /// name or certificate.
     pub fn sole_group(&self) -> Option<GroupId> {
         self.member().map(|_| EtcdMember::GROUP)
     }
 
-    /// Returns the group whose access rules also guard the node's own services. `None` if the node's roles guard them.
+    /// Returns the group whose etcd users also control access to the node's own services. `None` if node-level roles control it.
     pub fn guarding_group(&self) -> Option<GroupId> {
         self.sole_group()
     }
@@ -36,12 +37,12 @@ impl Mode {
         self.guarding_group().is_some()
     }
 
-    /// Whether the node issues and accepts the tokens of a group's users.
+    /// Whether a group's users may log in with a password. Only then does the node issue and accept their tokens.
     pub fn takes_passwords(&self) -> bool {
         self.member().is_none_or(|member| !member.refuses_passwords)
     }
 
-    /// Whether the common name of a client's certificate is its user.
+    /// Whether the common name in a client's certificate is accepted as its user name.
     pub fn trusts_common_names(&self) -> bool {
         self.member()
             .is_none_or(|member| member.trusts_common_names)

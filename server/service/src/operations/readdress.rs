@@ -23,7 +23,7 @@ use crate::groups::convert;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Operations {
-    /// Gives a group the addresses of `wanted`, if it has the same members in the same roles.
+    /// Changes a group's addresses to those in `wanted`. Fails unless `wanted` has the same members in the same roles.
     pub(super) async fn readdress(
         &self,
         group: GroupId,
@@ -45,6 +45,7 @@ impl Operations {
                     "group {group} exists with another address of node {node}, and keeps it: that node's Raft port does not answer at {address}"
                 )));
             }
+            // The transport may use the new address before the change is committed.
             self.node.transport.introduce_peer(node, address.clone());
         }
         let updates = addresses.keys().copied().map(Change::Update).collect();
@@ -73,9 +74,8 @@ impl Operations {
         matches!(self.node.transport.identify(address).await, Ok(found) | Err(Error::Duplicate(found)) if found == node)
     }
 
-    /// Warns of a new group that lists this node's API address instead of its Raft address. It is not refused, because some such
-    /// groups work: those with one member,
-    /// and those whose nodes are already connected for another group.
+    /// Logs a warning if a new group lists this node's API address instead of its Raft address. The group is not refused, because
+    /// it still works if it has one member, or if its nodes are already connected for another group.
     pub(super) fn warn_of_api_address(&self, group: GroupId, membership: &Membership) {
         let about = &self.node.about;
         let own = membership.members.get(&about.node);

@@ -1,4 +1,5 @@
-//! Polls the clocks of some peers. They can outvote a wrong local clock in the [agreed time](multiraft_kv::clock).
+//! Polls the clocks of some peers, so that a majority can correct a wrong local clock. The result is the
+//! [agreed time](multiraft_kv::clock).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,11 +21,11 @@ use crate::groups::NodeParts;
 /// The number of peers that are asked. With the local clock that makes five, so three correct clocks outvote two wrong ones.
 const POLLED_PEERS: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two requests to a peer whose clock differs, or that is connected and has not responded.
+/// The pause between two requests to a peer whose clock differs from the local one, or to a connected peer that has not responded.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two requests to any other peer.
 const PERIOD: Duration = Duration::from_secs(30);
-/// How long the last reading of a silent peer still counts. Two clocks drift apart by much less than the tolerance in this time.
+/// How long the last reading of an unresponsive peer still counts. The drift in this time is far below the tolerated difference.
 const MAX_READING_AGE: Duration = Duration::from_secs(600);
 
 /// The polling state of one peer.
@@ -36,7 +37,7 @@ struct Peer {
     reading: Option<Reading>,
 }
 
-/// Returns the local clock for a peer. It never returns the agreed time, which would give one clock several votes.
+/// Returns the response to a peer's poll. It has the local time, because the agreed time would give one clock several votes.
 pub fn own() -> Clock {
     Clock {
         micros: clock::local().as_micros().try_into().ok(),
@@ -45,9 +46,9 @@ pub fn own() -> Clock {
 
 /// Spawns the task. The returned channel closes after the first round of requests.
 pub fn spawn(node: &NodeParts, tasks: &mut JoinSet<()>) -> oneshot::Receiver<()> {
-    let (first_round, compared) = oneshot::channel();
+    let (first_round, first_round_done) = oneshot::channel();
     tasks.spawn(poll_forever(node.clone(), first_round));
-    compared
+    first_round_done
 }
 
 async fn poll_forever(node: NodeParts, first_round: oneshot::Sender<()>) {
@@ -60,7 +61,7 @@ async fn poll_forever(node: NodeParts, first_round: oneshot::Sender<()>) {
     }
 }
 
-/// Reads the clocks of the chosen peers whose last reading is old or doubtful, and updates the agreed time.
+/// Reads the clocks of the chosen peers whose last reading is missing, old or different, and updates the agreed time.
 async fn poll_peers(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let connected = &node.events.connected();
     let requests = choose_peers(node, connected)
@@ -83,12 +84,12 @@ async fn poll_peers(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     clock::set_peers(peers.values().filter_map(|peer| peer.reading).collect());
 }
 
-/// Chooses the peers to ask, connected ones first.
-/// Each node begins after its own id, which spreads the requests in a large cluster.
+/// Chooses the peers to ask, connected ones first. Each node starts with the ids above its own, which spreads the requests in a
+/// large cluster.
 fn choose_peers(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
     let (mut all, own) = (node.transport.peers(), node.about.node);
     let catalog = node.gate.backend().catalog();
-    // A node's "wish" is the state that the operator has requested for it in the cluster's records.
+    // The catalog has the records of the cluster's nodes. `Wish::Retired` marks a node that the operator has removed for good.
     let enrolled = catalog.nodes().filter(|it| it.wish() != Wish::Retired);
     all.extend(enrolled.filter_map(|it| NodeId::new(it.node_id).zip(address(&it.raft_address))));
     all.remove(&own);

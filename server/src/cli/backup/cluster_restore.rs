@@ -1,7 +1,7 @@
 //! Runs `cluster restore`, which restores all groups of a continuous backup into a new cluster.
 //!
-//! A tenant is the user of one group. The backup also has the records of the old cluster's directory (its metadata group), which
-//! list the tenants. A purged group is a deleted group whose data was erased.
+//! The backup includes the old cluster's *directory*, its metadata group. The directory lists the *tenants*, each of which is the
+//! user of one group. A *purged* group, whose data was erased after its deletion, is skipped.
 
 use clap::Args;
 use futures_util::StreamExt;
@@ -47,6 +47,7 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
     let (count, mut finished_count, mut failures) = (restore.wanted.len(), 0, Vec::new());
     let (source, mut outcomes) = (&restore.source, restore.run());
     let directory = source.directory();
+    // A running cluster writes heartbeat objects to the bucket, so the last one shows when it was last alive.
     let last_heartbeat = source.tenants.heartbeats.last();
     let last_heartbeat =
         last_heartbeat.map_or(String::new(), |it| format!(", and was last alive at {it}"));

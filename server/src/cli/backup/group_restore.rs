@@ -1,7 +1,7 @@
 //! Runs `group restore`, which restores one group from the continuous backup, in place or as a clone.
 //!
-//! A tenant is the user of a group, and owns its name, certificates and settings. A restore always creates a new group, either for
-//! the same tenant or for a new one (a clone).
+//! A restore always creates a new group. A *tenant* is the user of a group, and owns its name, certificates and settings. The new
+//! group either replaces the tenant's old group, or belongs to a new tenant (a clone).
 
 use clap::{ArgGroup, Args};
 use multiraft_proto::cluster::GroupRecord;
@@ -82,6 +82,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let (choice, new_group) = group_restore::restore(request, location, &options).await?;
     let Some(new_group) = new_group else {
         let text = format!("the restore would give {}", choice.text());
+        // `print_either` prints the JSON with `--json`, and otherwise the text.
         return print_either(args.connection.json, &point_json(&choice), &text);
     };
     let text = format!(

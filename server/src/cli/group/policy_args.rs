@@ -81,8 +81,8 @@ impl PolicyArgs {
         }
     }
 
-    /// Connects to the cluster's directory. If the cluster has none, this fails when any of these flags is given, and otherwise
-    /// returns `None`.
+    /// Connects to the cluster's directory. Without a directory, it fails if any of these flags is given, and otherwise returns
+    /// `None`. `what` names the command in error messages.
     pub(super) async fn directory(
         &self,
         what: &'static str,

@@ -1,7 +1,7 @@
 //! The arguments of `multiraft node`. Each subcommand takes its node either as a positional argument or as `--node`.
 //!
-//! The directory is the cluster's metadata group, and an enrolled node is one that it has registered. Its planner moves replicas,
-//! except those of pinned groups. A retired node has left the cluster for good.
+//! The help texts mention the *directory*, the cluster's metadata group. A node is *enrolled* once the directory has recorded it,
+//! and *retired* once it has left for good. The directory's *planner* moves replicas, except in groups that are *pinned*.
 
 use clap::{Args, value_parser};
 
@@ -25,7 +25,8 @@ impl NodeArgument {
     }
 }
 
-/// The arguments of the subcommands that set a node's mode, such as maintenance. The node never defaults to the endpoint.
+/// The arguments of the subcommands that set a node's mode, such as maintenance. The node id is required, and is never taken from
+/// `--endpoint`.
 #[derive(Debug, Args)]
 pub(crate) struct NodeModeArgs {
     #[command(flatten)]

@@ -1,7 +1,7 @@
-//! The conclusions of a health step, and their effect on the calls and streams of one replica.
+//! The results ("verdicts") of a node's periodic health check, and their effect on the calls and streams of one replica.
 //!
-//! A request combines the last verdicts with the present [`Replica`]. A replica that loses its state or gains a leader
-//! therefore does not wait for the next step.
+//! A request combines the last verdicts with the current state of its [`Replica`]. A replica that loses its state machine or gains
+//! a leader therefore does not wait for the next check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,23 +22,23 @@ pub struct Verdicts {
     pub unready: Option<Unready>,
     /// Whether no majority of the peers responds, and no working path leads to a leader.
     pub is_isolated: bool,
-    /// Whether the node's health has just become worse, so that open streams should move to other members. A stream that opens
-    /// after this period stays, because it has found no better member.
+    /// Whether the node's health has just become worse, so that open streams should move to other members. The flag is temporary.
+    /// A stream that opens after it is cleared stays here, because that stream has found no better member.
     pub is_evicting: bool,
-    /// This node, and the connected peers that are not lossy.
+    /// This node, and the connected peers that are not in `lossy_peers`.
     pub reached: BTreeSet<NodeId>,
-    /// The peers whose disks are healthy. The set is complete only while this node is in trouble.
+    /// The peers whose disks are healthy. The set is complete only while this node has a health problem itself.
     pub healthy_peers: BTreeSet<NodeId>,
     /// The peers that receive this node's small messages, but not its large ones.
     pub lossy_peers: BTreeSet<NodeId>,
     /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
-    /// The groups whose quorum needs a voter with a full disk, by the leader that has reported them.
+    /// For each leader, the groups that it has reported as unable to form a quorum without a voter whose disk is full.
     pub reported_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
-    /// The groups whose every quorum includes a voter with a full disk. They may use the space that this full node reserves for
-    /// deletions.
+    /// The groups that need this node's reserve, which is the disk space that a full node keeps for deletions. Every quorum of such
+    /// a group includes a voter with a full disk.
     pub needing: Arc<BTreeSet<GroupId>>,
-    /// The groups whose entries this node rejects, to save space.
+    /// The groups whose entries this node rejects, to leave its reserve to the groups in `needing`.
     pub declined: Arc<BTreeSet<GroupId>>,
     /// The replicas that have had no leader for longer than an election takes.
     pub leaderless: BTreeSet<GroupId>,
@@ -52,7 +52,7 @@ pub struct Verdicts {
     pub behind: BTreeSet<GroupId>,
     /// For each peer, the groups led by this node in which the peer's voter makes no progress.
     pub stalled_voters: BTreeMap<NodeId, BTreeSet<GroupId>>,
-    /// The groups whose calls keep failing here, each with the member of its last failure.
+    /// The groups whose calls keep failing on this node, each with the member at which the last call failed.
     pub failing_calls: BTreeMap<GroupId, NodeId>,
 }
 
@@ -82,14 +82,14 @@ pub enum Streams {
     Stay,
     /// The streams end at once, because another member can serve them better.
     Evict,
-    /// The streams get the error of a replica without a state.
+    /// The streams fail, because the replica has no usable state machine.
     LackState,
     /// The streams end if this condition lasts. The text completes the sentence "the replica …".
     Wait(&'static str),
 }
 
 impl Verdicts {
-    /// Returns the verdicts that hold before the first step.
+    /// Returns the verdicts that hold before the first health check.
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
@@ -118,8 +118,8 @@ impl Verdicts {
         self.disk.condition()
     }
 
-    /// Returns the condition that the planner and the leadership rules use. A node whose paths all drop large packets counts as
-    /// failed, because it serves nothing although its heartbeats arrive.
+    /// Returns the condition that decides where replicas and leaders are placed. A node whose network paths all drop large packets
+    /// counts as failed, because it serves nothing although its heartbeats arrive.
     pub fn condition_as_member(&self) -> Condition {
         if self.is_isolated_by_lossy_paths() {
             Condition::Failed
@@ -155,13 +155,13 @@ impl Verdicts {
         &self.long_replays | &self.behind
     }
 
-    /// Whether a voter is reachable and makes progress. The planner replaces a voter for which this stays false.
+    /// Whether a voter is reachable and makes progress. A voter for which this stays false is replaced on another node.
     pub fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
         let stalled = self.stalled_voters.get(&voter);
         self.reached.contains(&voter) && !stalled.is_some_and(|groups| groups.contains(&group))
     }
 
-    /// Whether each quorum of a group's working voters includes a full disk. `replica` returns the group's members and leader.
+    /// Whether each quorum of a group's working voters includes one with a full disk. `replica` returns the members and the leader.
     pub fn needs_full_voter(
         &self,
         group: GroupId,
@@ -219,8 +219,8 @@ impl Verdicts {
             return Fitness::Fit;
         };
         let leads = replica.leader == Some(self.node);
-        // The leader refuses the put itself if no member may accept it. The other members learn of the shortage a moment later,
-        // or never if they run an older release.
+        // A nearly full leader keeps the call if every quorum needs a full disk, and then refuses a put itself. The other members
+        // learn of the shortage a moment later, or never if they run an older release.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current

@@ -1,11 +1,11 @@
-//! The queue of clients that wait for a name, on which etcd's locks and elections are built.
+//! The queue of clients that wait for a named lock or election of etcd.
 //!
-//! Each client has a key below the name, attached to its lease. The client whose key was created first holds the name. Each other
-//! client waits until its predecessor's key is deleted. The keys are ordinary keys, so clients that implement the lock recipe
-//! themselves join the same queue.
+//! Each client has a key with the name as its prefix, attached to its lease. The client whose key was created first holds the
+//! name. Each other client waits until its predecessor's key is deleted. The keys are ordinary keys, so clients that implement the
+//! lock recipe themselves join the same queue.
 //!
-//! The [`Gate`] is the path to a group's log and state. The state machine's methods that end in `_now` read only memory, and
-//! return `None` instead of waiting.
+//! All reads and proposals go through the [`Gate`], which applies the group's limits. The state machine's methods that end in
+//! `_now` read only memory, and return `None` instead of waiting.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -55,6 +55,7 @@ pub(crate) struct QueueEntry {
 pub(crate) struct WaitQueue<B: Backend> {
     gate: Gate<B>,
     group: GroupId,
+    /// The credentials of the client.
     from: Credentials,
     /// The name and a slash. Each entry's key starts with it.
     prefix: Vec<u8>,
@@ -78,6 +79,7 @@ impl<B: Backend> WaitQueue<B> {
         let sign = if lease < 0 { "-" } else { "" }; // the same key format as etcd's clients
         let name = format!("{sign}{:x}", lease.unsigned_abs());
         let key = Bytes::from([&self.prefix, name.as_bytes()].concat());
+        // The task's memory counts against the group's budget.
         let reservation = self
             .gate
             .tenants()
@@ -91,6 +93,7 @@ impl<B: Backend> WaitQueue<B> {
             ..PutRequest::default()
         };
         let mut entry = QueueEntry { key, revision: 0 };
+        // With revision 0, `entry_exists` tests that the key is absent. The transaction creates the key, or else reads it.
         let txn = command::Request::Txn(TxnRequest {
             failure: single_op(Request::RequestRange(get(&entry.key))),
             ..txn_if(entry_exists(&entry), Request::RequestPut(put))
@@ -99,6 +102,7 @@ impl<B: Backend> WaitQueue<B> {
         // that this call has found.
         let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
         // A proposal cannot be withdrawn. A separate task therefore waits for it, and drops the waiter if the client has gone.
+        // `cancellation.closed()` completes when this call is dropped.
         let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
             let mut response: TxnResponse = self
@@ -210,6 +214,7 @@ impl<B: Backend> WaitQueue<B> {
         let backend = self.gate.backend();
         let (tenant, mut pending_cost) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
+            // Each wake-up counts against the group's rate limit.
             pending_cost.add(&tenant, Cost::of_waking(1)).await;
             match condition(backend.machine()) {
                 Some(true) => {
@@ -308,6 +313,7 @@ impl<B: Backend> WaitQueue<B> {
     /// Runs a linearizable read.
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let group = self.group;
+        // `barrier` waits for a read index. `false` means that the read is not merely serializable.
         let read_index = self.gate.barrier(group, false).await?;
         let read =
             self.gate
@@ -315,6 +321,7 @@ impl<B: Backend> WaitQueue<B> {
                     machine.range_while(group, read_index, from, &request, should_continue)
                 });
         let (mut response, _) = read.await?;
+        // This fills in the header's cluster and member ids.
         self.gate.sign_for(group, &mut response.header);
         Ok(response)
     }
@@ -373,7 +380,8 @@ pub(crate) struct Waiter<B: Backend> {
     is_granted: bool,
     /// The memory for the task that joins or leaves.
     reservation: Arc<Reservation<GroupId>>,
-    /// The key's permit, held while the call joins. A call that is cancelled at that point leaves under the same permit.
+    /// The permit for this key (see `WaitQueue::permit_key`). It is held while the call joins, so that a call that is cancelled
+    /// meanwhile leaves the queue before another call can use the key.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -384,7 +392,7 @@ impl<B: Backend> Waiter<B> {
     /// because the group may change constantly, and hundreds of clients may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
-        // Notifies of each new revision of the group.
+        // This channel reports each new revision of the group.
         let mut revisions = queue.gate.backend().machine().news(queue.group);
         loop {
             revisions.mark_unchanged();

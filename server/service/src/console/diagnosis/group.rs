@@ -1,7 +1,8 @@
 //! Diagnoses one group: a missing leader, absent or lagging members, damaged replicas, and its quota.
 //!
-//! The directory is the group that holds a record of each node and each group. Its planner replaces the dead members of each group
-//! that is not pinned. A node's `silence` is the reason why it does not respond.
+//! Each problem comes with remedies, which are advice and commands for the operator. They depend on whether the cluster has a
+//! *directory*, the metadata group with a record of each node and group. The directory's *planner* replaces dead members
+//! automatically, except in groups that the operator has *pinned*.
 
 use std::cmp::Reverse;
 
@@ -63,6 +64,7 @@ pub fn of_group(
             .chain(group.quota()),
     );
     problems.sort_by_key(|problem| Reverse(problem.health));
+    // A warning that this node may be cut off by a network partition comes first.
     partition(nodes, directory)
         .into_iter()
         .chain(problems)
@@ -99,7 +101,7 @@ impl Group<'_> {
     }
 
     /// Returns the remedy that makes the planner replace a member. Returns `None` if the planner will replace the member anyway,
-    /// because its node is retired.
+    /// because its node is retired (has left the cluster for good).
     fn replacement_remedy(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
         let (text, subcommand) = if record.is_pinned {
@@ -176,6 +178,7 @@ impl Group<'_> {
             };
             return Some((cause, remedy(withdrawal.remedy(), "")));
         }
+        // `silence` is the reason why a node does not respond. This node does respond, but reports no replica.
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
@@ -199,6 +202,7 @@ impl Group<'_> {
     fn leader_problem(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
+            // The id 0 means that the directory has no leader.
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
         }
@@ -256,7 +260,7 @@ impl Group<'_> {
         Some(self.problem(Health::NoLeader, cause, remedies))
     }
 
-    /// Returns `first`, followed by the remedy that replaces or removes the member if `first` does not help.
+    /// Returns `first`, followed by the remedy that replaces or removes the member. `when` tells the operator when to use that one.
     fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
         let second = match self.record() {
             Some(record) => self.replacement_remedy(record, node, when),
@@ -277,7 +281,7 @@ impl Group<'_> {
 
     /// Returns the problem of a member that is absent, lags, or is cut off from the leader.
     fn member_problem(&self, node: u32) -> Option<Problem> {
-        // A replica that a move is adding is no problem. The move shows its progress.
+        // A replica that is still being moved to this node is expected to be absent or behind. The move reports its own progress.
         if self
             .record()
             .and_then(|record| record.r#move)
@@ -442,7 +446,7 @@ mod tests {
 
     use super::*;
 
-    /// The titles for a group of three of which only this replica answers.
+    /// Returns the problem titles for a group of three members, of which only this replica's node responds.
     fn titles(replica: Replica, others_are_connected: bool) -> Vec<String> {
         let nodes = [1, 2, 3].map(|node_id| Node {
             node_id,
@@ -479,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_peers_are_no_lost_quorum_and_a_lone_node_doubts_itself() {
+    fn slow_peers_count_as_available_and_disconnected_peers_suggest_a_partition() {
         assert_eq!(titles(Replica::default(), true), [""; 0]);
         assert_eq!(
             titles(Replica::default(), false),
@@ -491,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_comes_before_a_quota() {
+    fn damage_is_listed_before_a_quota_problem() {
         let replica = Replica {
             bytes: 80,
             quota: 100,

@@ -1,8 +1,10 @@
 //! Withholds a new replica's events until its group has accepted ("admitted") it as a member.
 //!
 //! A bootstrapped replica cannot tell a new group from a wiped disk. Its first events therefore wait until a leader has admitted
-//! it. Otherwise: 1. a controller bootstraps a wiped node; 2. the controller sees `member_ready`, and stops the next node; 3. the
-//! group has no quorum.
+//! it. Otherwise: 1. a controller (a program that manages the nodes) bootstraps a wiped node; 2. the controller sees the event
+//! `member_ready`, and stops the next node; 3. the group has no quorum.
+//!
+//! A node's *incarnation* is the random id of its data directory. The membership records it, so a wiped disk can be recognised.
 
 use std::time::SystemTime;
 
@@ -21,7 +23,8 @@ impl NodeState {
     }
 
     pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.groups.get(&group)?.leader.as_ref()?.1
+        let (_term, leader, _event) = self.groups.get(&group)?.leader.as_ref()?;
+        *leader
     }
 }
 
@@ -31,7 +34,7 @@ impl EventHub {
         self
     }
 
-    /// Whether the membership records this node's incarnation, the random id of its data directory.
+    /// Whether the membership records this node's incarnation.
     pub(super) fn is_recorded_in(&self, membership: &Membership) -> bool {
         self.incarnation
             .is_none_or(|incarnation| membership.incarnations.get(&self.node) == Some(&incarnation))
@@ -44,21 +47,22 @@ impl EventHub {
         group: GroupId,
         membership: &Membership,
     ) {
+        // `withdrawn` lists the replicas that have stopped serving but keep their data.
         node_state.withdrawn.remove(&group);
         if !self.is_recorded_in(membership) && membership.members.len() > 1 {
             node_state.unadmitted.insert(group, Admission::Withheld);
         }
     }
 
-    /// Handles a replica that the group has admitted: it leads, has got a read index, or has applied the
-    /// record of its incarnation.
+    /// Handles a replica that the group has admitted. The proof is that the replica leads, has received a read index, or has
+    /// applied the entry that records its incarnation.
     pub(super) fn on_admitted(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
         self.release(node_state, group, now);
         node_state.unadmitted.remove(&group);
     }
 
-    /// Publishes the withheld events of these replicas, although no leader has admitted them. A replica that knows a leader is
-    /// skipped.
+    /// Publishes the withheld events of replicas that have waited too long for a leader. A controller may wait for the
+    /// `member_ready` of one initial member before it bootstraps the next. A replica that knows a leader by now is skipped.
     pub(crate) fn announce(&self, groups: &[GroupId]) {
         let mut node_state = self.node_state.lock();
         for &group in groups {
@@ -96,8 +100,8 @@ impl EventHub {
             && std::mem::replace(admission, Admission::Announced) == Admission::Withheld
             && let Some(state) = node_state.groups.get_mut(&group)
         {
-            let leader = state.leader.iter_mut().map(|leader| &mut leader.2);
-            for event in state.members.iter_mut().chain(leader) {
+            let leader_event = state.leader.iter_mut().map(|(_term, _leader, event)| event);
+            for event in state.members.iter_mut().chain(leader_event) {
                 event.timestamp = Some(now.into());
                 self.feed.publish(event.clone());
             }

@@ -23,7 +23,8 @@ use super::peers::inquire;
 use crate::config::{Config, NO_GROUP, NodeSettings};
 use crate::groups::checked_file;
 
-/// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
+/// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32. The response's field `directory`
+/// is the address book.
 const FILE: &str = "client-addresses";
 /// Above this number of entries, those of nodes that share no group with this one are dropped.
 const MAX_ENTRIES: usize = 1024;
@@ -105,14 +106,14 @@ impl AddressBook {
         let mut peers = self.peers.lock();
         if let Some(stored) = peers.get_mut(&from.get()) {
             let mut entries = response.directory.iter();
-            let peers_own_entry = entries.find(|entry| entry.node == from.get());
-            let peers_own_entry = peers_own_entry.cloned().unwrap_or_default();
+            let senders_entry = entries.find(|entry| entry.node == from.get());
+            let senders_entry = senders_entry.cloned().unwrap_or_default();
             let (node, host, port) = (stored.node, stored.host.clone(), stored.port);
             *stored = Entry {
                 node,
                 host,
                 port,
-                ..peers_own_entry
+                ..senders_entry
             };
         }
         for entry in response.directory {
@@ -122,7 +123,7 @@ impl AddressBook {
         }
     }
 
-    /// Applies [`MAX_ENTRIES`].
+    /// Drops the entries of nodes that are no longer peers, if the book has more than [`MAX_ENTRIES`].
     fn prune(&self, transport: &TcpTransport) {
         let current_peers = transport.peers();
         let mut peers = self.peers.lock();
@@ -220,7 +221,7 @@ async fn request_address_book(
     None
 }
 
-/// Writes the entries to the file. The field `directory` of a response holds an address book.
+/// Writes an address book to the file.
 fn write(path: &Path, directory: Vec<Entry>) -> io::Result<()> {
     let response = PeerResponse {
         directory,

@@ -30,8 +30,9 @@ pub(super) async fn inquire(
     PeerResponse::decode(&response[..]).map_err(|_| Error::Malformed("the answer to an inquiry"))
 }
 
-/// Asks the node at an address for its cluster id and a group's members.
-/// `expected_ids` are those of the cluster and the node. The caller need not be a member of that cluster yet.
+/// Asks the node at an address for its cluster id and a group's members. The caller need not be a member of that cluster yet.
+///
+/// `own_access` holds the caller's credentials and ports. `expected_ids` holds the expected cluster id and node id.
 pub(crate) async fn members_at(
     own_access: (&Credentials, &PeerPorts),
     expected_ids: (u64, NodeId),
@@ -43,6 +44,7 @@ pub(crate) async fn members_at(
         ..PeerRequest::default()
     };
     let request = request.encode_to_vec();
+    // `visit` sends one inquiry without a running transport.
     let outcome = tokio::time::timeout(TIMEOUT, visit(own_access, expected_ids, address, &request));
     let outcome = outcome.await.unwrap_or(Err(Error::Silent));
     let (cluster_id, response) = outcome.map_err(|error| error.to_string())?;
@@ -84,16 +86,17 @@ impl HostBackend {
             .ok()
     }
 
-    /// Serves a request whose `subject` is unset. Each of its other fields asks for one part of the response.
+    /// Serves an inquiry whose `subject` field is unset. Each of its other fields asks for one part of the response.
     pub(crate) fn respond_to_peer(&self, from: NodeId, request: &PeerRequest) -> PeerResponse {
         let mut response = PeerResponse::default();
-        // The field is set in a peer's notice about its free disk space.
+        // `lacks_room` is set if the peer reports whether its disk is full.
         if request.lacks_room.is_some() {
             self.on_notice(from, request);
         }
         response.health = request.health.then(|| self.health_for_peer());
+        // A padded request gets a padded response, which tests whether large messages pass the network.
         response.padding = padding_for(request);
-        // Here `directory` means the address book.
+        // The field `directory` holds the address book, which lists the address at which each node serves clients.
         if request.directory {
             response.directory = self.address_book.entries();
         }

@@ -1,6 +1,6 @@
 //! Notifies peers of the groups that must stop growing because this node is short of memory.
 //!
-//! Such a restriction is called a stop. A node with enough memory sends no notices.
+//! The restriction of one group is called a *stop*. A node with enough memory sends no notices.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -88,7 +88,8 @@ impl Notifier {
     }
 }
 
-/// Splits the stops into notices, whose ranges together cover all group ids.
+/// Splits the stops into notices of limited size. A notice replaces all earlier stops in its range of group ids, so the ranges
+/// together cover all ids.
 fn split(stops: &Stops) -> Vec<MemoryNotice> {
     let notice_from = |first_group| MemoryNotice {
         first_group,

@@ -30,7 +30,7 @@ pub type Event = (Arc<Change>, Option<Arc<Change>>);
 #[derive(Debug, Clone)]
 pub struct Part {
     events: Bytes,
-    /// Whether further fragments follow.
+    /// Whether the response is marked as a fragment, which tells the client that the next response continues it.
     is_fragment: bool,
 }
 
@@ -70,7 +70,7 @@ impl EncodedResponse {
 
 impl Part {
     /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
-    /// the watcher accepts fragments. `attach_reservation` is applied to the bytes of each part.
+    /// the watcher accepts fragments. `attach_reservation` ties the bytes of each part to their share of the memory budget.
     pub fn all(
         events: &[Event],
         accepts_fragments: bool,
@@ -91,7 +91,7 @@ impl Part {
             });
             let part_events;
             (part_events, remaining) = remaining.split_at(fitting.count());
-            // A buffer that grows would take up to twice the bytes that are counted.
+            // The capacity is exact. A growing buffer could take twice the memory that the budget counts.
             let mut bytes = BytesMut::with_capacity(length);
             for (change, previous) in part_events {
                 put_event(&mut bytes, change, previous.as_deref());
@@ -128,7 +128,7 @@ fn field_len(value_len: usize) -> usize {
 }
 
 fn event_len(change: &Change, previous: Option<&Change>) -> usize {
-    // The type of a put is the default, and is not encoded. That of a deletion takes two bytes.
+    // A put is the default event type, and is not encoded. The type field of a deletion takes two bytes.
     let type_len = if change.is_deletion() { 2 } else { 0 };
     let kvs = [Some(change), previous].into_iter().flatten();
     type_len + kvs.map(|kv| field_len(kv.encoded().len())).sum::<usize>()
@@ -165,7 +165,7 @@ mod tests {
     use crate::groups::{Backend, Gate};
 
     impl EncodedResponse {
-        /// As a client reads it.
+        /// Decodes the response as a client would.
         pub fn read(&self) -> WatchResponse {
             let mut bytes = self.message.encode_to_vec();
             bytes.extend_from_slice(&self.events);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_have_the_bytes_of_the_generated_message() {
+    async fn encoded_events_match_the_encoding_by_prost() {
         let gate = Gate::new(GroupOfOne::new());
         for value in ["one", "", "three"] {
             let put = command::Request::Put(PutRequest {
@@ -193,8 +193,8 @@ mod tests {
         deletion.await.unwrap();
         let changes = gate.backend().machine().changes_now(GROUPS[0], 2);
         let changes = changes.unwrap().unwrap().changes;
-        let befores = std::iter::once(None).chain(changes.iter().cloned().map(Some));
-        let events: Vec<Event> = changes.iter().cloned().zip(befores).collect();
+        let previous_versions = std::iter::once(None).chain(changes.iter().cloned().map(Some));
+        let events: Vec<Event> = changes.iter().cloned().zip(previous_versions).collect();
         let encoded =
             Part::all(&events, false, |bytes| bytes)[0].response(WatchResponse::default());
         let want = events.iter().map(|(change, before)| mvccpb::Event {

@@ -12,7 +12,7 @@ use super::gauge;
 use crate::groups::NodeParts;
 use crate::telemetry::counts::GroupCounts;
 
-/// Adds a group's series to `registry`. Those of the state machine are omitted if its statistics are unavailable.
+/// Adds a group's metrics to `registry`. The state machine's metrics are omitted if its statistics are unavailable.
 pub(super) async fn register(
     registry: &mut Registry,
     node: &NodeParts,
@@ -34,7 +34,7 @@ pub(super) async fn register(
         ),
     ];
     let (opened, closed) = counts.calls.started_and_ended("Watch");
-    // These are gauges, because the library appends `_total` to a counter's name, and etcd's names must stay as they are.
+    // Even the counts here are gauges. The library appends `_total` to a counter's name, which would then differ from etcd's.
     let mut gauges = vec![
         (
             "server_learner_promote_successes",
