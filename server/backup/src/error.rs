@@ -1,5 +1,7 @@
-//! The error type of this crate. A *base* is a full copy of a group. The *records* are those of the directory, which is the
-//! cluster's metadata group.
+//! The error type of this crate.
+//!
+//! A backup is a set of objects in a bucket. For each group it has a *base*, which is a full copy, followed by objects with the
+//! later changes. It also has the *records* of the directory, which is the cluster's metadata group.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -22,6 +24,7 @@ pub enum Error {
     Bucket(Box<object_store::Error>),
     #[error("the bucket's folder {}: {cause}", path.display())]
     Folder { path: PathBuf, cause: io::Error },
+    /// The bucket's client was closed while a call was waiting.
     #[error("the bucket is closed")]
     Closed,
     #[error(
@@ -54,16 +57,19 @@ pub enum Error {
         "this machine's clock shows {now}, but the bucket has an upload from {stored}, so ages cannot be trusted"
     )]
     ClockBehind { now: Time, stored: Time },
+    /// The requested timeline does not exist. A timeline is one history of a group; a quorum recovery or a rollback begins another.
     #[error("the group has no such timeline: see `multiraft backup list`")]
     NoTimeline,
     #[error("an old base of group {group} is missing, so {lost} cannot be restored")]
     NoOldBase { group: u32, lost: Moment },
     #[error("the base of group {group} is missing: `multiraft backup now` uploads one")]
     NoBase { group: u32 },
+    /// An object is missing from a sequence of changes. Unlike a gap, this is damage.
     #[error(
         "an object of group {group} is missing after {last}, which --revision can still restore"
     )]
     Hole { group: u32, last: Moment },
+    /// The requested point lies between two restorable points, in a range that the backup does not cover.
     #[error("{point} is in a gap of the backup: its neighbours are {before} and {after}")]
     Gap {
         point: Point,
@@ -74,6 +80,7 @@ pub enum Error {
     TooOld { point: Point, oldest: Moment },
     #[error("{point} is after the newest point of the backup, {newest}")]
     TooNew { point: Point, newest: Moment },
+    /// The backup is ahead of this replica, so the replica cannot continue it.
     #[error("the bucket has entry {index} of group {group}, and this replica does not")]
     Ahead { group: u32, index: u64 },
     #[error(
@@ -129,7 +136,7 @@ impl Error {
         }
     }
 
-    /// Whether another attempt to read the object would fail too.
+    /// Whether an object is permanently unreadable, so that a retry would fail too.
     pub fn is_unreadable(&self) -> bool {
         self.object().is_some()
     }

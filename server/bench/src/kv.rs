@@ -101,6 +101,7 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -
             load.get(client, 0).await?;
         }
         let mut signals = Signals::listen()?;
+        // A signal sets `stop` instead of cancelling the work. The keys are deleted afterwards, even after an error or a signal.
         let done = signals.run_to_end(&load.stop, load.report(format)).await;
         signals
             .clean_up(done, &leftover_text, load.delete_keys())
@@ -279,6 +280,7 @@ fn table(rows: &[Row]) -> String {
         let mut cells = vec![row.call.to_owned(), row.inflight.to_string()];
         cells.extend([row.per_s.0, p50.0 / 1e3, p99.0 / 1e3].map(readable));
         if let Some(servers) = row.servers {
+            // The servers' CPU time for each call, in microseconds.
             cells.push(readable(servers.cores.0 / row.per_s.0 * 1e6));
             cells.push(servers.pss_mib.to_string());
         }

@@ -1,6 +1,8 @@
-//! Fences: log entries after which a group rejects its former name or, if it is *sealed*, all clients. This module is internal.
+//! A *fence* is a log entry after which a group rejects its former name. After a *sealing* fence it rejects all clients.
+//! This module is internal.
 //!
-//! The cluster's directory maps names to groups. It proposes each fence to the affected group, together with that group's name.
+//! The cluster's metadata group, the *directory*, maps names to groups. When a group is renamed or deleted, a fence is proposed to
+//! it, together with its new name.
 //!
 //! A node routes a request by its own copy of the directory's records, which may be stale. Without a fence:
 //! 1. a node is paused, and the group `orders` is deleted and created again;
@@ -8,7 +10,7 @@
 //! 3. the deleted group commits the put, and the new tenant has lost an acknowledged write.
 //!
 //! A command therefore carries the name to which it was addressed, and the group checks that name when it applies the entry. Only
-//! a group with a fence does so. A version without fences halts at the first fence, so all replicas decide alike.
+//! a group with a fence makes this check. A release that does not know fences halts at the first one, so replicas never disagree.
 
 use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};
@@ -33,7 +35,7 @@ pub fn encode(fence: Fence, name: &str) -> Bytes {
     Fencing { fence, name }.encode_to_vec().into()
 }
 
-/// Appends to a client's command the group name to which it was addressed.
+/// Appends the addressed group name to a client's command. Protobuf merges concatenated messages, so the command is not re-encoded.
 pub fn addressed(command: &[u8], name: &str) -> Bytes {
     let (fence, name) = (None, name.to_owned());
     [command, &Fencing { fence, name }.encode_to_vec()]
@@ -47,7 +49,7 @@ pub fn decode(payload: impl Buf) -> Option<(Fence, String)> {
     Some((fencing.fence?, fencing.name))
 }
 
-/// Whether a group applies a client's command.
+/// Whether a group with this fence and this `name` accepts a client's command, judging by the name that [`addressed`] appended.
 pub fn admits_command(fence: Option<Fence>, name: &str, payload: &[u8]) -> bool {
     if fence.is_none() {
         return true;

@@ -31,7 +31,7 @@ use super::store::Store;
 mod load;
 pub(crate) mod unstored;
 
-/// The number of keys in one step of a sweep or an eviction. Readers and the apply stage wait for a step.
+/// The number of keys in one step of a sweep or of a cache eviction. A step blocks the group's reads and writes, so it is short.
 const STEP_KEYS: usize = 2_000;
 
 /// The total bytes of the values that are cached in the indexes of all groups.
@@ -93,7 +93,7 @@ pub(crate) struct Group {
     pub recent: Recent,
     /// Counters for the metrics.
     pub activity: Activity,
-    /// Tracks whether the store lags behind this memory.
+    /// Tracks how far the store lags behind this in-memory state.
     pub unstored: Unstored,
     /// Leases, the name, users, roles, alarms and options, encoded as rows.
     pub settings: Settings,
@@ -108,11 +108,11 @@ pub(crate) struct Group {
     /// The key after which the eviction of cached values continues.
     eviction_cursor: Option<Box<[u8]>>,
     cached: GroupCachedBytes,
-    /// The version at the last comparison with the other members; `None` if there was none since the group was opened.
+    /// The version at which the members last compared their checksums; `None` if they have not since the group was opened.
     compared_version: Option<Version>,
 }
 
-/// Identifies a state by its newest revision, its compacted revision, and the sum of its settings.
+/// Identifies a state by its newest revision, its compacted revision, and the checksum of its settings.
 type Version = (i64, i64, Sum);
 
 impl Group {
@@ -273,6 +273,7 @@ impl Group {
     pub fn swept_digest(&self) -> Digest {
         let mut digest = self.digest();
         if self.needs_sweep_step() {
+            // A sweep that began before the latest compaction must visit all keys again, so its cursor does not apply.
             let compacted = self.state.compacted;
             let start = self
                 .sweep_cursor
@@ -283,12 +284,12 @@ impl Group {
         digest
     }
 
-    /// Whether the state has changed since it was last compared with the other members, or was never compared since it was opened.
+    /// Whether the members need to compare their checksums: the state has changed since the last comparison, or is unverified.
     pub fn is_uncompared(&self) -> bool {
         self.compared_version != Some(self.version())
     }
 
-    /// Whether the state came from the store or a snapshot, and was not compared since.
+    /// Whether the state was loaded from the store or a snapshot, and has not been compared with the other members since then.
     pub fn is_unverified(&self) -> bool {
         self.compared_version.is_none()
     }
@@ -337,7 +338,7 @@ impl Group {
         }
     }
 
-    /// Moves the first readable revision. A sweep in progress is not restarted, so it ends even if compactions are frequent.
+    /// Sets the first readable revision. A sweep in progress is not restarted, so that it ends even if compactions are frequent.
     pub fn compact(&mut self, revision: i64) {
         self.state.compacted = revision;
     }

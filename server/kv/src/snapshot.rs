@@ -14,11 +14,12 @@
 //! - The reader detects a truncated stream by its missing end, independently of the enclosing file.
 //! - Neither side holds more than a few rows at once, and a length field allocates no memory before its bytes arrive.
 //!
-//! The writer checks its rows against the group's digest before it writes the end. The checksum protects the stream from there to
-//! the reader, which sums the rows again. The installed group is checked against that sum.
+//! A *revision row* holds one change of a key. The *settings rows* hold everything else: leases, users, roles, the name, alarms and
+//! options.
 //!
-//! *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. The *digest* is a checksum
-//! of a group's state: a sum of the hashes of its rows.
+//! The data is verified from end to end. The writer checks its rows against the group's *digest*, which is a sum of the hashes of
+//! its rows. The CRC-32 protects the stream in transit. The receiver sums the rows again, and checks the installed group against
+//! that sum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -60,10 +61,10 @@ pub(crate) struct GroupView {
     unstored: Vec<Arc<Change>>,
     /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
     dropped: Vec<Revision>,
-    /// The digest's sum over the changes that are not dropped.
+    /// The expected sum of the hashes of all changes, without those in `dropped`.
     sum: Sum,
     settings: Rows,
-    /// Changes that stand in for unreadable ones.
+    /// Replacements for stored changes that cannot be read. They are used only when a damaged store is salvaged.
     substitutes: BTreeMap<Revision, Arc<Change>>,
 }
 
@@ -83,7 +84,7 @@ impl GroupView {
         }
     }
 
-    /// Substitutes this change for the stored one of the same revision, whose checksum is `stored`.
+    /// Replaces an unreadable stored change by `change`, which has the same revision. `stored` is the checksum of the replaced row.
     pub fn substitute(&mut self, change: Arc<Change>, stored: u32) {
         self.sum -= Sum::of_change(change.revision, stored);
         self.sum += Sum::of_change(change.revision, checksum(change.row()));
@@ -95,13 +96,14 @@ impl GroupView {
         self.state
     }
 
-    /// Returns the rows of `settings`.
+    /// Returns the settings rows.
     pub fn settings(&self) -> &Rows {
         &self.settings
     }
 
     /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
+        // A head is a stored row whose value is left out if it is long. `complete` reads that value.
         let stored = self.view.heads_between(first, self.end).map(|row| {
             let (revision, head) = row?;
             let substitute = self.substitutes.get(&revision).cloned();
@@ -123,8 +125,8 @@ impl GroupView {
         out.end_with(&self.settings)
     }
 
-    /// Passes each row of `revisions` to `take`: first the stored ones, then the unstored ones. Fails at the end if they do not
-    /// match the group's digest.
+    /// Passes the key and value of each revision row to `take`, in order. Fails at the end if the rows do not match the group's
+    /// digest.
     pub fn each_change(
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -182,7 +184,7 @@ impl<'a> Writer<'a> {
         write_row(&mut self.out, kind, key, value)
     }
 
-    /// Writes these rows of `settings`, and the end.
+    /// Writes these settings rows, and then the end.
     pub fn end_with(mut self, settings: &Rows) -> io::Result<()> {
         for (key, value) in settings {
             self.put(RowKind::Setting, key, value)?;
@@ -344,6 +346,7 @@ impl<'a> Reader<'a> {
     /// Verifies the row counts and the checksum, and that nothing follows them.
     fn check_end(&mut self) -> io::Result<()> {
         let [revisions, settings] = self.counts;
+        // Version 1 counts the rows of kind 1 first, and has no settings rows.
         let counts = match self.old_keys {
             Some(old_keys) => [old_keys, revisions],
             None => [revisions, settings],

@@ -1,4 +1,6 @@
-//! Chooses the initial voters of a new group. They all come from one cell, which is a set of nodes that share groups.
+//! Chooses the initial voters of a new group.
+//!
+//! The cluster's nodes are partitioned into *cells*, and all voters of a new group come from one cell.
 
 use crate::cell::Cell;
 use crate::choice::{Offer, jitter, tie_breaker};
@@ -9,17 +11,19 @@ use crate::shares::spread_over_zones;
 use crate::{Group, Hold, PlaceError, Planner};
 
 impl Planner {
-    /// Chooses the voters of a new group, and adds the group with [`Hold::Creating`].
+    /// Chooses the voters of a new group, and adds the group to the planner, marked as being created ([`Hold::Creating`]).
     ///
     /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
+        // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas for the cell's capacity (`weight`). A
+        // little pseudo-random jitter keeps the cells from being chosen in a fixed cycle.
         let rank = |(number, cell): (&u32, &'_ Cell)| {
             let tie_breaker = tie_breaker(id, !*number);
             let replicas =
                 cell.replicas + jitter(cell.replicas / voters.max(1), tie_breaker) * voters;
             (
                 same_zone_pairs(&cell.receivers_by_zone, voters),
-                (replicas as f64 / cell.weight).to_bits(),
+                (replicas as f64 / cell.weight).to_bits(), // non-negative floats sort like their bits
                 tie_breaker,
                 *number,
             )
@@ -27,7 +31,7 @@ impl Planner {
         let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
         cells.sort_unstable();
         let mut usable = 0;
-        // Nearly full disks are accepted only if no cell can place the group without them.
+        // The second pass (`Reserve`) accepts nearly full disks. It runs only if no cell can place the group without them.
         for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
             for (.., cell) in &cells {
                 let group =
@@ -45,8 +49,8 @@ impl Planner {
         })
     }
 
-    /// Chooses voters in a cell. Retries a few times with other tie-breaks, until the preferred leader does not lead more than
-    /// its share.
+    /// Chooses voters in a cell. Tries a few different tie-breaks, to find voters whose preferred leader does not already lead more
+    /// than its share of the cell's groups.
     fn pick_voters_with_fair_leader(
         &self,
         id: u32,
@@ -77,6 +81,7 @@ impl Planner {
             ..Group::default()
         };
         while group.voters.len() < wanted {
+            // An offer rates one node that could take the replica.
             let offers = self.offers(salt, &group, None, &cell.nodes);
             let Some(best) = offers
                 .filter(|offer| offer.free_space >= min_space)

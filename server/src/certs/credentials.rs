@@ -34,7 +34,7 @@ const DEFAULT_DAYS: u16 = 365;
 pub(crate) enum Signer {
     /// The cluster's CA for client certificates.
     Cluster(Box<ClusterAuthority>),
-    /// A new CA for this tenant alone. The path names the file with the CA that verifies the nodes.
+    /// A new CA for this tenant alone. The path is the CA certificate with which the tenant verifies the nodes.
     Own(PathBuf),
 }
 
@@ -52,18 +52,21 @@ pub(crate) struct Request {
     pub on_warnings: fn(&[String]),
 }
 
-/// A tenant's new certificate, the file with the CA that verifies the nodes, and the tenant's own new CA if it has one.
+/// The result of signing: everything that is delivered to the tenant.
 pub(crate) struct Signed {
+    /// The tenant's new key and certificate.
     pub client: KeyAndCertificate,
+    /// The CA certificate with which the tenant verifies the nodes.
     pub ca: PathBuf,
+    /// The tenant's own new CA, if it has one.
     pub own: Option<OwnAuthority>,
 }
 
 impl Request {
     /// Performs the change. Returns the group's record from before the change, and the newest generation.
     ///
-    /// Without a signer, no certificate is issued. `stage` does the part of the delivery that is likely to fail, and runs before
-    /// the cluster is changed. `publish` completes the delivery.
+    /// Without a signer, no certificate is issued. The certificate is delivered in two steps. `stage` runs before the cluster is
+    /// changed, and does the work that is likely to fail. `publish` runs afterwards, and completes the delivery.
     pub async fn run<S>(
         &self,
         signer: Option<Signer>,
@@ -102,6 +105,7 @@ impl Request {
                 };
                 self.record_authority(&directory, &group, authority).await?;
             } else if self.is_rotating {
+                // The 0 leaves the oldest accepted generation unchanged.
                 self.raise_generations(&directory, &group, generation, 0)
                     .await?;
             }
@@ -124,7 +128,7 @@ impl Request {
     ) -> Result<Signed, Failure> {
         let default_name = format!("tenant-{}", group.tenant_id);
         let name = self.common_name.as_ref().unwrap_or(&default_name);
-        // The survey is the cluster's state, as the directory reported it when this client connected.
+        // `survey` holds the cluster's state, as the directory reported it when this client connected.
         let cluster = directory.survey.cluster.unwrap_or_default();
         let tenant = tenant_of(group, cluster.directory_id);
         let (client, ca, own) = match signer {

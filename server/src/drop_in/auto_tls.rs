@@ -12,7 +12,8 @@ use crate::cli::Failure;
 #[derive(Debug)]
 pub(super) struct SelfSigned {
     pub files: CertificateFiles,
-    /// The path at which the certificate is generated, before it is moved to etcd's path. Release 0.1.2 kept it here permanently.
+    /// The path at which the certificate is generated. It is then moved to the path that etcd uses, which is in `files`.
+    /// Release 0.1.2 did not move it, so a certificate from that release may still be here.
     source: PathBuf,
     hosts: Vec<String>,
     days: u16,

@@ -55,8 +55,9 @@ impl State for EntryCounter {
     }
 }
 
-/// The latest known leader of each group. An element of `term_and_node` packs the term into the high bits and the node id below it.
+/// The latest known leader of each group.
 pub(super) struct Leaders {
+    /// By group id: the term in the high bits, and the leader's id in the low `NODE_BITS`. The maximum is thus the latest leader.
     term_and_node: Vec<AtomicU64>,
     /// Wakes the clients that wait for a leader, by group id.
     elected: Vec<Notify>,
@@ -138,6 +139,7 @@ impl Cluster {
         };
         let mut nodes = Vec::new();
         for (position, id) in (1..).take(NODES).enumerate() {
+            // An interruption waits for this lock, so that it does not delete a data directory while a node is opening it.
             let _opening = plan.opening.lock().await;
             let port_file = node_dir(dir, position).join("port"); // a restarted node must listen on the same port
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
@@ -261,7 +263,7 @@ impl Cluster {
         }
     }
 
-    /// Commits one entry in each group. Returns the time from `started_at` until each commit.
+    /// Commits one entry of `payload` bytes in each group. Returns the time from `started_at` until each commit.
     pub async fn probe(
         &self,
         payload: u32,

@@ -8,7 +8,7 @@ use super::report::Report;
 use crate::internal::Error;
 
 /// The search ends when the remaining uncertainty is at most the capacity divided by this number.
-const PRECISION: u32 = 16;
+const TOLERANCE_DIVISOR: u32 = 16;
 
 /// The result of the search.
 #[derive(Serialize)]
@@ -28,7 +28,7 @@ fn next_tenant_count(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> 
     match failed {
         None => (passed < max).then(|| (2 * passed).clamp(max.div_ceil(8), max)),
         Some(failed) => {
-            (failed - passed > (passed / PRECISION).max(1)).then(|| passed.midpoint(failed))
+            (failed - passed > (passed / TOLERANCE_DIVISOR).max(1)).then(|| passed.midpoint(failed))
         }
     }
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_runs_find_any_capacity() {
+    fn the_search_finds_any_capacity_within_ten_runs() {
         for (max, capacity) in [1, 7, 1000]
             .into_iter()
             .flat_map(|max| (0..=max).map(move |at| (max, at)))
@@ -106,7 +106,7 @@ mod tests {
                 }
             }
             assert!(
-                capacity - passed <= capacity / PRECISION,
+                capacity - passed <= capacity / TOLERANCE_DIVISOR,
                 "{passed} of {capacity}"
             );
             assert_eq!(failed.is_none(), capacity == max);

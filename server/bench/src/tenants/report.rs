@@ -16,7 +16,8 @@ use crate::page::{self, Axis, Curve};
 use crate::usage::Servers;
 use crate::{BenchError, Figure, Latency, plot};
 
-const AXIS: &str = "N, where 1 call in N is slower";
+/// The label of the horizontal axis of the tail latency charts.
+const X_AXIS_LABEL: &str = "N, where 1 call in N is slower";
 
 /// Collects the results of all tenants.
 #[derive(Default)]
@@ -180,7 +181,7 @@ impl Report {
     pub fn text(&self) -> String {
         let plots = self.calls.iter().map(|(what, figures)| {
             let chart = plot::over_powers_of_two(std::slice::from_ref(&figures.tail));
-            format!("{what}: µs, over \"{AXIS}\"\n{chart}")
+            format!("{what}: µs, over \"{X_AXIS_LABEL}\"\n{chart}")
         });
         plots.chain([self.table()]).collect::<Vec<_>>().join("\n")
     }
@@ -195,7 +196,7 @@ impl Report {
         let table = self.table().replace('&', "&amp;").replace('<', "&lt;");
         page::html_page(
             "multiraft bench tenants",
-            Axis(AXIS),
+            Axis(X_AXIS_LABEL),
             charts,
             &table,
             &self.calls,

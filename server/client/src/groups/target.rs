@@ -1,4 +1,4 @@
-//! A connection to one of the nodes that a procedure works on, together with that node's status.
+//! A client of one node, together with that node's status. The procedures that administer groups use one for each node.
 
 use multiraft_proto::admin::{GroupStatus, StatusResponse};
 
@@ -31,5 +31,6 @@ pub(super) fn replica(status: &StatusResponse, group_id: u32) -> Option<&GroupSt
 
 /// Connects to the node at `endpoint`, and fetches its status.
 pub(super) async fn target(endpoint: &str, options: &Options) -> Result<Target, Error> {
+    // `connect_named` treats the address as one that a node has reported: it sends the token only to configured endpoints.
     Target::of(Client::connect_named(endpoint, options).await?).await
 }

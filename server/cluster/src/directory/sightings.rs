@@ -1,4 +1,7 @@
-//! Updates group records from the nodes' reports: the state that a group's leader sees (a `Sighting`), and missing replicas.
+//! Updates the directory's record of each group from the reports of the nodes. The directory is the cluster's metadata group.
+//!
+//! A group's leader reports the group's state in a `Sighting`. A node that lacks a recorded replica reports an *absence*.
+//! A *move* is a planned change of one voter, from the node `from` to the node `to`.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +15,15 @@ use super::fences::without_pending_fence;
 use super::histories::record_recovery;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
-/// Whether the reported membership shows that a move has ended. A move that was undone too late counts as completed.
+/// Whether the reported membership shows that a move has ended. A move that completed before its rollback has also ended.
 fn has_ended(step: Move, group: &Sighting) -> bool {
+    // A move with `to == 0` only removes a voter. `other_members` lists the non-voters, such as the learner of a move.
     let has_target_joined = step.to == 0 || group.nodes.contains(&step.to);
     let has_source_left = !group.nodes.contains(&step.from);
     group.other_members.is_empty() && (step.is_undone || (has_target_joined && has_source_left))
 }
 
-/// Returns a new record for a group that was bootstrapped by hand, or `None` if its id is not in the range for such groups.
+/// Returns a new record for a group that an operator has bootstrapped, or `None` if its id is outside the range for such groups.
 fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
     (1..FIRST_GROUP_ID)
         .contains(&group.group_id)
@@ -43,7 +47,7 @@ fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
 }
 
 impl Directory {
-    /// Creates the record of a group that was bootstrapped by hand, without waiting for its leader's report.
+    /// Creates the record of a group that an operator has bootstrapped, without waiting for its leader's report.
     pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
         let id = group.group_id;
         let mut change = Change::default();
@@ -65,10 +69,13 @@ impl Directory {
             return record_for_adoption(sighting);
         };
         let old = &old.clone();
+        // After a forced recovery from a lost quorum, two sets of nodes may report different histories of one group. A report from
+        // the rival history is not applied. The group is instead challenged to commit an entry.
         if !self.is_credible(old, sighting) {
             return self.challenge(old, sighting);
         }
         let mut new = old.clone();
+        // The nodes that this report proves to be in another history are recorded as outcasts.
         record_recovery(&mut new, sighting, self.rivals.remove(&sighting.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
@@ -84,20 +91,21 @@ impl Directory {
             new.other_members.clone_from(&sighting.other_members);
             new.configuration = sighting.configuration;
         }
-        // The operator manages the members of a pinned group, so the record follows their actual number.
+        // The operator chooses the members of a pinned group, so the wanted number of voters is set to the actual number.
         if new.is_pinned {
             let voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
             self.set_voters(&mut new, voters);
         }
         if let Some(progress) = self.moves.get_mut(&sighting.group_id) {
             if sighting.percent > progress.percent {
+                // `now.led` is the current time on the clock of the directory's leader.
                 progress.since = self.now.led;
             }
             progress.percent = sighting.percent;
             progress.waits_for.clone_from(&sighting.waits_for);
         }
-        // The group has logged its rename or deletion (a fence). If a successor is replacing the group,
-        // `finish_sealed_replacement` handles the fence instead.
+        // A fence is the entry with which a group logs its own rename or deletion. The record no longer waits for a logged fence.
+        // If another group (`successor`) is replacing this one, `finish_sealed_replacement` handles the fence instead.
         if sighting.is_fenced && (old.successor == 0 || !is_live(old)) {
             new = without_pending_fence(new);
         }
@@ -110,6 +118,7 @@ impl Directory {
     /// replica is removed, and the planner then adds a new voter.
     pub(super) fn apply_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.absences) {
+            // A report about an older revision of the record is ignored. `None` marks a report that was accepted earlier and kept.
             let old = changed.get(&id).or(self.catalog.group(id));
             let Some(old) = old.filter(|old| {
                 revision.is_none_or(|it| it == old.revision) && old.state() != State::Purged

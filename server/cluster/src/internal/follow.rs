@@ -1,7 +1,9 @@
-//! How a node keeps its copy of the directory's records current: it finds the directory's leader, and sends it periodic reports.
+//! Keeps a node's copy of the cluster's metadata current.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups, and the catalog is a node's copy of them. The
-//! directory's generation rises with each recovery from a lost quorum.
+//! The *directory* is the Raft group that stores the records of all nodes and groups. The *catalog* is a node's copy of them. Each
+//! node finds the directory's leader and sends it periodic reports. The responses carry the records that the catalog lacks.
+//!
+//! The directory's *generation* rises each time that it is recovered from a lost quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +15,7 @@ use multiraft_proto::cluster::{ClusterRecord, ReportRequest, ReportResponse, Sig
 
 use crate::{Catalog, position};
 
-/// How long a copy counts as current after the node has sent a successful report. A leader responds within a second.
+/// How long the catalog counts as current after the node has sent a successful report. A leader responds within a second.
 pub const CONTACT_LIFETIME: Duration = Duration::from_millis(2500);
 /// How often a node reports unfit voters, which have no usable state, make no progress, or are unreachable.
 pub const UNFIT_REPORT_PERIOD: Duration = Duration::from_secs(5);
@@ -25,7 +27,7 @@ const EXTRA_SEARCH_TARGETS: usize = 2;
 pub struct Contact {
     pub leader: NodeId,
     pub term: u64,
-    /// When the report was sent. A response may have waited in the socket of a paused process.
+    /// When the report was sent. The time of receipt is not used, because a response can wait in the socket of a paused process.
     pub at: Duration,
 }
 
@@ -41,6 +43,7 @@ impl Contact {
         sent_at: Duration,
     ) -> Option<Self> {
         let own = catalog.cluster()?;
+        // `response.copy` identifies the version of the peer's catalog. It must not be ahead of this catalog, or diverge from it.
         let has_same_history = response.copy.is_none_or(|copy| {
             copy.generation == own.generation
                 && position(&copy) <= position(own)
@@ -53,13 +56,14 @@ impl Contact {
         })
     }
 
-    /// Whether the report is so recent that the node's copy counts as up to date.
+    /// Whether the report is so recent that the catalog counts as current.
     pub fn is_current(&self, now: Duration) -> bool {
         now < self.at + CONTACT_LIFETIME
     }
 }
 
-/// Returns the nodes that a search for the leader asks first. `random` selects the extra nodes.
+/// Returns the nodes that a search for the leader asks first: the directory's voters, a few other nodes, and `node` itself.
+/// `random` selects the other nodes.
 pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSet<NodeId> {
     let others = catalog
         .nodes()
@@ -82,7 +86,8 @@ pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSe
         .collect()
 }
 
-/// Returns the response to a report from a node with this `copy`. `term` is 0 unless this node leads.
+/// Returns the response to a report, with the records that the reporting node lacks. `copy` identifies the version of that node's
+/// catalog. `term` is 0 unless this node leads the directory.
 pub fn response(
     catalog: &Catalog,
     copy: &ClusterRecord,
@@ -97,7 +102,7 @@ pub fn response(
     }
 }
 
-/// Adds the node's condition to a report. The planner treats a hung node as silent, and a full one as having no free space.
+/// Adds the node's condition to a report. A hung node is reported as failed, and a full disk as having no free space.
 pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> ReportRequest {
     match condition {
         // A healthy node's report needs no change.
@@ -114,7 +119,7 @@ pub fn with_condition(mut report: ReportRequest, condition: NodeCondition) -> Re
 pub enum GroupUpdate {
     /// The group's state, as its leader sees it.
     Seen(Box<Sighting>),
-    /// The record with this revision lists the node, which has no replica.
+    /// The node has no replica, although the group's record lists it. The value is the revision of that record.
     Absent(u64),
 }
 

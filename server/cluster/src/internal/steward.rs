@@ -1,20 +1,24 @@
-//! The steward is each node's reconciliation loop, which makes the local replicas agree with the directory's records.
+//! The steward is each node's reconciliation loop. It makes the local replicas agree with the cluster's metadata.
 //!
-//! The steward bootstraps, joins, reports and deletes replicas, and proposes fences: log entries after which a group refuses its
-//! former name or all clients. An outcast is a replica that a quorum recovery has left out.
+//! The *directory* is the Raft group that stores the metadata, with one record for each group. Each node has a copy of the records,
+//! the *catalog*. While a group's replica and its record differ, the group has a [`Task`], which chooses the next [`Action`]:
+//! - A missing replica is bootstrapped, joins its group, or is reported as absent.
+//! - A leader changes its group's members as the record demands, and reports the group's state to the directory. The exception is a
+//!   *pinned* group, whose members the operator chooses.
+//! - A leader proposes a *fence* after a rename or a deletion. After this log entry the group refuses its former name or, if it is
+//!   *sealed*, all clients.
+//! - An *outcast* is stopped, exported to a file, and deleted. An outcast is a replica that was left out when its group was
+//!   recovered from a lost quorum.
 //!
-//! A group has a [`Task`] while its replica and its record differ. Invariants:
+//! Invariants:
 //! - A task keeps no state that a restart could lose.
-//! - A missing record never deletes a tenant's replica.
-//! - Only the purge of its tenant deletes a replica without an export.
-//! - Only a node with a current copy changes a group's members. An older record would undo a newer one.
+//! - A missing record never causes the deletion of a replica with a tenant's data.
+//! - A replica is deleted without an export only if its tenant is *purged*, which means permanently deleted.
+//! - A node changes a group's members only while its catalog is current. Otherwise an older record would undo a newer one.
 //!
 //! An initial member that has never had a replica is always bootstrapped, however late that is. It does not join the group as a
 //! new member, because a joining replica cannot vote until a quorum without it has confirmed a commit index for it (scenario
 //! `limit_joining_founder`).
-//!
-//! The directory is the cluster's metadata group, and the catalog is this node's copy of its records. A sealed group refuses all
-//! clients. A pinned group has its members chosen by the operator. A group's epoch is 0 until its first quorum recovery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +51,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a replica must be missing before that is reported. A damaged replica leaves and joins again by itself.
 const ABSENCE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// The tenant's name, port and fence, as the group's own log has them.
+/// A group's name, port and fence according to its own log. They may differ from its record.
 #[derive(Debug, Clone, Default)]
 pub struct Logged {
     pub name: String,
@@ -59,6 +63,7 @@ pub struct Logged {
 pub trait Replicas {
     /// Returns the membership and the leader of a group that has a replica here.
     fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)>;
+    /// Whether the local replica has a usable state machine.
     fn has_state(&self, group: GroupId) -> bool;
     /// Whether the node once had a replica of this group, and the group has continued without it.
     fn has_left(&self, group: GroupId) -> bool;
@@ -90,9 +95,9 @@ enum Need {
     Lead,
     /// This node would have to change or report the group if it became the leader.
     StandBy,
-    /// The group's data was deleted for good, so the replica must be discarded.
+    /// The group was permanently deleted, so the replica must be discarded.
     Purge,
-    /// The replica belongs to a former directory, or has stopped as an outcast.
+    /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a directory that a recovery replaced.
     SetAside,
     /// The record says that a recovery has left this replica out.
     StopOutcast,
@@ -129,7 +134,7 @@ pub enum Action {
 #[derive(Debug)]
 pub struct Task {
     group: GroupId,
-    /// The last need, and the version of the record that it followed from.
+    /// The need at the last step, and the version of the record at that time (see `Steward::version`).
     last: Option<(Need, (u32, u64))>,
     /// The time since which `last` has been unchanged.
     since: Duration,
@@ -173,6 +178,7 @@ impl Task {
                 Action::SetAside
             }
             (Need::SetAside | Need::Purge, _) => Action::Discard,
+            // A fence may be proposed even if the catalog is not current. The remaining actions need a current catalog.
             (Need::Lead, Some(record)) if steward.fence_command(record).is_some() => {
                 Action::Confirm
             }
@@ -188,6 +194,7 @@ impl Task {
                     !record.nodes.contains(&steward.node.get()),
                     "a recorded voter keeps its replica"
                 );
+                // The epoch is 0 if the group has never been recovered from a lost quorum.
                 match (need, record.epoch) {
                     // The replica is exported, because a record does not prove that the members have its writes. Their disks may
                     // have been rolled back.
@@ -229,6 +236,7 @@ impl Task {
         }
         group_state.revision = record.revision;
         group_state.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
+        // A logged fence is reported before any move continues, unless the directory has yet to learn of a quorum recovery.
         let is_urgent = group_state.is_fenced && !shows_unrecorded_recovery(record, &group_state);
         match (steward.is_current, record.is_pinned || is_urgent) {
             (false, _) => Action::Wait,
@@ -246,8 +254,9 @@ impl Task {
     }
 }
 
-/// Returns the groups whose records have changed since the catalog position `last_position`, and advances `last_position` to the
-/// current one.
+/// Returns the groups whose records have changed since `last_position`, and sets `last_position` to the catalog's current position.
+///
+/// A position is the directory's generation and revision. All groups are returned if the generation has changed.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
     let (generation, revision) = std::mem::replace(
         last_position,
@@ -261,7 +270,7 @@ pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<
     changed.map(|group| GroupId(group.group_id)).collect()
 }
 
-/// Returns the description of a replica's group that is reported to the directory.
+/// Returns the report of a group's state for the directory, which is called a `Sighting`.
 pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sighting {
     let members_where = |is_voter: bool| {
         let members = membership.members.iter();
@@ -275,7 +284,7 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sigh
         configuration: membership.index.0,
         name: logged.name,
         port: logged.port,
-        // Whether every member has started, so that the membership has the id of its data directory.
+        // Whether every member has started. The membership then lists each member's incarnation (the id of its data folder).
         has_met_all: (membership.members.keys())
             .all(|node| membership.incarnations.contains_key(node)),
         ..Sighting::default()
@@ -347,6 +356,7 @@ impl Steward<'_> {
         )
     }
 
+    /// Whether the planner is moving one of the group's replicas to this node.
     fn is_move_target(&self, record: &GroupRecord) -> bool {
         (record.r#move).is_some_and(|step| step.to == self.node.get() && !step.is_undone)
     }
@@ -357,7 +367,7 @@ impl Steward<'_> {
         let Some((membership, leader)) = self.replicas.replica(group) else {
             return self.need_without_replica(record?);
         };
-        // The directory's group id falls with each generation.
+        // Each recovery of the directory creates a new group with a lower id, so a higher id belongs to a former directory.
         let is_former_directory =
             is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former_directory || self.replicas.is_outcast(group) {
@@ -371,6 +381,7 @@ impl Steward<'_> {
         let leads = leader == Some(self.node);
         let leader_need = if leads { Need::Lead } else { Need::StandBy };
         let Some(record) = record else {
+            // A group with an id below `FIRST_GROUP_ID` was bootstrapped by an operator. Its leader reports it to get a record.
             return (group.0 < FIRST_GROUP_ID && self.is_current).then_some(leader_need);
         };
         if record.outcasts.contains(&me) {
@@ -385,7 +396,7 @@ impl Steward<'_> {
             return None;
         }
         let group_state = sighting(group, &membership, Logged::default());
-        // In the first case, the record describes an unrelated group with the same id.
+        // The first branch handles a record that describes an unrelated group with the same id.
         if !is_member && !same_group(record, &group_state) {
             None
         } else if is_purged {
@@ -436,7 +447,8 @@ impl Steward<'_> {
     /// Returns the command that brings the name and seal in a group's log up to date with its record, if one is needed. A group
     /// that loses a name ends the streams that were opened under it.
     ///
-    /// A fence needs no current copy, because the group refuses an outdated fence. A cluster with older nodes logs only the name.
+    /// A fence needs no current catalog, because the group refuses an outdated fence. While some node runs an older release,
+    /// the command may carry only the name.
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let (logged, wanted) = (
             self.replicas.logged(GroupId(record.group_id)),

@@ -43,6 +43,7 @@ impl Guard<'_> {
         if !self.auth.is_enabled() {
             return Ok(());
         }
+        // The checks of puts collect the ids of their leases here.
         let mut leases = BTreeSet::new();
         match request {
             Request::Put(put) => self.check_put(put, &mut leases),
@@ -59,7 +60,7 @@ impl Guard<'_> {
             | Request::Alarm(_)
             | Request::AutoCompact(_) => Ok(()),
         }?;
-        // Attaching a key to a lease needs write permission for all its keys. Otherwise the caller could not revoke the lease.
+        // Attaching a key to a lease needs write permission for all keys of that lease, as revoking the lease does.
         let mut leases = leases.into_iter();
         leases.try_for_each(|lease| self.check_lease_writes(lease))
     }

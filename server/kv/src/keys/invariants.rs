@@ -1,10 +1,10 @@
-//! The invariants of a loaded index, for tests.
+//! Checks the invariants of a group's in-memory index of keys. Only tests use this.
 
 use super::Keys;
 
 impl Keys {
     /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
-    /// `swept_revision` is the compacted revision up to which obsolete changes were removed.
+    /// `revision` is the group's newest revision. `swept_revision` is the revision up to which obsolete changes were removed.
     pub(crate) fn check_invariants(&self, revision: i64, swept_revision: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {

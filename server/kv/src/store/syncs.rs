@@ -1,10 +1,12 @@
 //! Counts the `fsync` calls of the LSM library, for the metrics.
 //!
-//! The library has no hook for them, so they are inferred from the files that it has written. The constants match its pinned
-//! version, and a test compares their sum with the system calls. The syncs of a failed write or merge are not counted. A *manifest*
-//! is the library's list of a tree's files.
+//! The library has no hook for these calls, so their number is inferred from the files that it has written:
+//! - a *table* is a sorted file of the LSM tree;
+//! - a *value file* holds long values;
+//! - a *manifest* lists the tree's files.
 //!
-//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values.
+//! The constants are valid for the pinned version of the library, and a test compares the count with the actual system calls. The
+//! syncs of a failed write or merge are not counted.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use multiraft_kv::Work;
 
-/// Work in request units. One unit is about what a small put costs the cluster.
+/// An amount of work, in request units. One unit is about the cost of a small put to the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 pub struct Cost(pub(super) f64);
 
@@ -33,7 +33,7 @@ impl Cost {
         Self(units.into())
     }
 
-    /// Returns the cost of checking ("looking at") the state of the given number of watchers.
+    /// Returns the cost of checking the state of this many watchers.
     pub fn of_looking(watchers: usize) -> Self {
         Self(watchers as f64 / 8192.0)
     }
@@ -43,7 +43,7 @@ impl Cost {
         Self(1.0 / 32.0 + watchers as f64 / 512.0)
     }
 
-    /// Returns the part of this cost that exceeds `paid`.
+    /// Returns the part of this cost that exceeds `paid`, the amount that was already charged.
     #[must_use]
     pub fn beyond(self, paid: Self) -> Self {
         Self((self.0 - paid.0).max(0.0))
@@ -59,7 +59,7 @@ impl Cost {
         Self(Self::MESSAGE.0 + (bytes >> 10) as f64)
     }
 
-    /// Returns the cost of a response ("answer"): [`Self::MESSAGE`], plus one unit for each 8 KiB.
+    /// Returns the cost of a response: [`Self::MESSAGE`], plus one unit for each 8 KiB.
     pub fn of_answer(bytes: usize) -> Self {
         Self(Self::MESSAGE.0 + bytes as f64 / 8192.0)
     }

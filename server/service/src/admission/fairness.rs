@@ -1,8 +1,9 @@
 //! Throttles the heaviest users of the node, but only while a shared resource is saturated.
 //!
-//! One ceiling applies to the rate of every group and address. Under saturation it is set just below the largest load,
-//! so it affects the next largest user only if that is not enough. Without saturation it rises until it limits no user, and is
-//! then removed. It never falls below the guaranteed rate.
+//! A *user* is a group or a client address, and its *load* is its recent request rate. One rate limit, the *ceiling*, applies to
+//! every user. Under saturation the ceiling is set below the largest load, so it slows the heaviest user first, and others only if
+//! that is not enough. Without saturation it rises until it limits no user, and is then removed. It never falls below the
+//! guaranteed rate.
 //!
 //! `docs/internals/admission.md#saturation` says when a resource counts as saturated, and how fast the ceiling moves.
 
@@ -18,7 +19,7 @@ pub(super) struct Fairness {
     guaranteed: AtomicU32,
     /// The current ceiling, or zero if there is none.
     ceiling: AtomicU32,
-    /// The largest load since the last decision, or zero if no load was near the guaranteed rate.
+    /// The largest load since the last adjustment of the ceiling, or zero if no load has reached half of the guaranteed rate.
     peak_load: AtomicU32,
     /// The number of requests that have waited for a rate limit.
     pub throttled: Counter,
@@ -53,8 +54,8 @@ impl Fairness {
         }
     }
 
-    /// Adjusts the ceiling. `harms_other_groups` receives the largest load. It is called only if throttling is enabled and a
-    /// large load was recorded.
+    /// Adjusts the ceiling. `harms_other_groups` receives the largest load, and returns whether that load harms other groups.
+    /// It is called only if throttling is enabled and `peak_load` is not zero.
     pub fn adjust_ceiling(&self, harms_other_groups: impl FnOnce(u32) -> bool) {
         let (peak_load, guaranteed) = (self.peak_load.swap(0, Relaxed), self.guaranteed());
         let new_ceiling = match self.ceiling() {
@@ -78,7 +79,7 @@ impl Fairness {
 mod tests {
     use super::*;
 
-    /// The ceilings of many decisions for groups with these demands, on a node that saturates at this load.
+    /// Simulates groups with these demands on a node that saturates above `capacity`. Returns the ceilings after they have settled.
     fn ceilings(fairness: &Fairness, demands: &[u32], capacity: u32) -> Vec<u32> {
         let adjust_ceiling = |_| {
             let ceiling = fairness.ceiling().unwrap_or(u32::MAX);
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn only_saturation_slows_a_group_and_only_the_largest() {
+    fn only_the_heaviest_group_is_throttled_and_only_under_saturation() {
         let fairness = Fairness::default();
         fairness.guarantee(500);
         let demands = [50_000, 3_000, 20, 20];

@@ -39,8 +39,10 @@ impl Node for NodeService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<Event, Status>> + Send>>;
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
+        // In this mode, the call also registers the group in the cluster's metadata before it returns.
         let mode = BootstrapMode::Confirmed(call_timeout(&request));
         let group = convert::new_group(request.into_inner().group)?;
+        // `bootstrap` returns only the groups that were refused, each with its error.
         match self.0.bootstrap(vec![group], mode).await.pop() {
             Some((_, refusal)) => Err(refusal),
             None => Ok(Response::new(BootstrapResponse {})),

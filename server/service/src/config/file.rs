@@ -44,7 +44,8 @@ pub(super) fn read<'a>(
         let proto_field = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
-        // A duration can be written as for its flag, which allows more than proto3 does.
+        // A duration (the only message type here) may use its flag's syntax, which allows more than proto3 JSON does. It is then
+        // read like any other flag.
         let is_flag_syntax = scalar_text(value.clone()).is_some_and(|word| accepts(flag, &word));
         let proto_field = proto_field
             .filter(|proto_field| !(is_flag_syntax && proto_field.kind().as_message().is_some()));
@@ -102,7 +103,7 @@ fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigErr
         path.extension()
             .is_some_and(|end| end.eq_ignore_ascii_case(format))
     };
-    // An empty file of unknown format may be JSON that was cut off.
+    // An empty file of unknown format may be truncated JSON. It is parsed as JSON, so that it is rejected.
     let is_json = text.trim_start().starts_with('{')
         || has_extension("json")
         || (text.trim().is_empty() && !has_extension("toml"));
@@ -156,6 +157,7 @@ fn message_field_to_flag_value(
             )));
         }
     }
+    // Both counts are 0 unless one of them is the field that is set. `data_dir` is the only other field.
     Ok(
         match file
             .snapshot_entry_threshold

@@ -28,6 +28,8 @@ pub struct HeaderInfo {
 /// The node below the services: its groups, their logs, and their state machine.
 pub trait Backend: Send + Sync + 'static {
     /// Appends a command to the group's log, and waits until this node has applied it.
+    ///
+    /// `timeline`, if given, records when each stage of the request ends.
     fn propose(
         &self,
         group: GroupId,
@@ -48,7 +50,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the index that a view of the state must have applied to serve the read.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError>;
 
-    /// Checks that the local replica receives the group's new writes ("news"). Watches and waits for locks depend on that.
+    /// Checks that the local replica still receives the group's new writes. Watches and clients that wait for a lock need them.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group).map(drop)
     }
@@ -59,34 +61,34 @@ pub trait Backend: Send + Sync + 'static {
         self.check_local(group).is_ok()
     }
 
-    /// Waits until [`Self::is_current`] holds, and returns at once if the replica has no state.
+    /// Waits until [`Self::is_current`] is true. Returns at once if the replica has no state.
     #[doc(hidden)]
     fn catch_up(&self, group: GroupId) -> impl Future<Output = Result<(), BackendError>> + Send {
         let _ = group;
         std::future::ready(Ok(()))
     }
 
-    /// Returns whether the node is serving, or has a full, hanging or failed disk.
+    /// Returns the node's condition: it is serving, or its disk is full, hung or failed.
     #[doc(hidden)]
     fn condition(&self) -> NodeCondition {
         NodeCondition::Serving
     }
 
-    /// Fails, with the reason, if a load balancer should prefer other nodes.
+    /// Checks that a load balancer should send clients to this node. The error gives the reason to prefer other nodes.
     #[doc(hidden)]
     fn check_useful(&self) -> Result<(), &'static str> {
         Ok(())
     }
 
-    /// Whether the node has just become unhealthy or been cut off, so that its streams should move to other members.
+    /// Whether the node's client streams should move to other members, because it has just become unhealthy or been cut off.
     #[doc(hidden)]
     fn is_evicting(&self) -> bool {
         false
     }
 
-    /// Returns the remaining time of a lease by the clock of the group's leader, once that leader has applied entry `needed`.
+    /// Returns the remaining time of lease `id`, as the group's leader measures it after it has applied entry `needed`.
     ///
-    /// `None` means that the local state machine has the only clock.
+    /// `None` means that there is no other node to ask, so the clock of the local state machine applies.
     fn lease_remaining(
         &self,
         group: GroupId,
@@ -105,7 +107,7 @@ pub trait Backend: Send + Sync + 'static {
         let _ = group;
     }
 
-    /// Requests a leadership transfer ("hand-over") to a connected voter outside `not_to`, if there is one.
+    /// Requests a leadership transfer to a connected voter that is not in `not_to`, if there is one.
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let _ = (group, not_to);
     }
@@ -131,7 +133,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the group's term, as known on this node.
     fn term(&self, group: GroupId) -> u64;
 
-    /// Whether the disk lacks free space ("room") for new data. Deletions may still be accepted, because they free space.
+    /// Whether the disk lacks free space for new data. Deletions may still be accepted, because they free space.
     fn lacks_room(&self) -> bool;
 
     /// Whether the group cannot form a quorum without a voter whose disk is too full for new data.
@@ -149,7 +151,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the groups that this node believes it leads.
     fn led(&self) -> Vec<GroupId>;
 
-    /// Counts the voters and the connected members that can take part in a consistency check.
+    /// Counts the group's voters, and the connected members that can take part in a comparison of the replicas' checksums.
     /// `None` if the group has no local replica.
     fn attendance(&self, group: GroupId) -> Option<Attendance>;
 
@@ -162,7 +164,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Whether the group has a leader, as known on this node.
     fn has_leader(&self, group: GroupId) -> bool;
 
-    /// Returns the node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
+    /// Returns this node's copy of the cluster's metadata: the records of all nodes and groups.
     fn records(&self) -> &Arc<LocalRecords> {
         static NONE: LazyLock<Arc<LocalRecords>> = LazyLock::new(Arc::default);
         &NONE

@@ -48,7 +48,7 @@ const MIN_RATE: u64 = 128 << 10;
 
 type PartSender = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
-/// The permits of a transfer, under the node's limit and under its group's limit.
+/// The two permits that a transfer holds: one counts towards the node's limit on transfers, and one towards its group's limit.
 type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Whether a transfer that has moved `bytes` in the time `elapsed` is too slow.
@@ -66,8 +66,9 @@ pub(crate) struct Export {
 }
 
 impl Operations {
-    /// Uploads groups to the bucket of the continuous backup at once.
+    /// Makes the continuous backup upload these groups to its bucket now, without waiting for its next interval.
     pub async fn back_up(&self, request: BackUpRequest) -> Result<BackUpResponse, Status> {
+        // This fails if the node is not enrolled in a cluster.
         self.agent.cluster()?;
         let Some(shipper) = &self.shipper else {
             return Err(Status::failed_precondition(
@@ -77,7 +78,7 @@ impl Operations {
         Ok(shipper.back_up(request).await)
     }
 
-    /// Exports a group. A backup that may be stale needs no quorum.
+    /// Exports a group. With `may_be_stale`, the export also works without a quorum, but may then lack acknowledged writes.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
         let status = self.group(group).await?;
         // A replica that has stopped but kept its state may hold the last copy of some writes, so it can still be exported.
@@ -87,6 +88,7 @@ impl Operations {
         let (index, is_confirmed) = if may_be_stale && has_stopped {
             (status.commit, false)
         } else if may_be_stale {
+            // `copy_point` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
             let point = self.node.gate.copy_point(group).await?;
             (point.index, point.is_confirmed)
         } else {
@@ -144,12 +146,12 @@ impl Operations {
             ))
         };
         let limit = &self.node.gate.admission.backups;
-        let of_group = limit.group.try_take(group);
-        let of_group =
-            of_group.ok_or_else(|| limit_error(MAX_BACKUPS_PER_GROUP, "of the group"))?;
+        let group_permit = limit.group.try_take(group);
+        let group_permit =
+            group_permit.ok_or_else(|| limit_error(MAX_BACKUPS_PER_GROUP, "of the group"))?;
         let permit = limit.node.try_take(());
         let permit = permit.ok_or_else(|| limit_error(MAX_BACKUPS, "of groups"))?;
-        Ok((permit, of_group))
+        Ok((permit, group_permit))
     }
 
     fn acquire_import_permit(&self, group: GroupId) -> Result<OwnedSemaphorePermit, Status> {
@@ -205,8 +207,8 @@ impl Operations {
                 }
             }
         };
-        let begun = self.import_from(group, membership, ImportOptions::default(), feed);
-        begun.await.map(drop)
+        let import = self.import_from(group, membership, ImportOptions::default(), feed);
+        import.await.map(drop)
     }
 
     /// Imports a group. `feed` sends the parts of the file, and then `None`.
@@ -217,7 +219,7 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
-        // An import that replaces an existing tenant's group may exceed the quota.
+        // `may_be_full` lets the data exceed the quota. This is allowed if the import replaces a tenant's existing group.
         let may_be_full = self.agent.awaits_import(group);
         if !may_be_full {
             self.agent.check_new(group)?;
@@ -229,6 +231,7 @@ impl Operations {
         let backend = self.node.gate.backend();
         let upload = Upload {
             parts: receiver,
+            // An empty reservation of disk space, which grows with the upload.
             claim: self.node.host.machine().account().hold(0),
             dir: PathBuf::from(&self.node.about.data_dir),
             quota: (backend.records().policy(group).quota_bytes)
@@ -244,6 +247,7 @@ impl Operations {
                 self.acquire_import_permit(group)?,
             ),
         };
+        // `founding` records the current command format in the membership. `BEGINNING` is the index and term of the first snapshot.
         let importing = self.node.host.import(
             group,
             convert::founding(membership),
@@ -258,6 +262,7 @@ impl Operations {
             ))
         })?;
         self.await_started(group).await?;
+        // The steward is the task that registers the new group in the cluster's metadata.
         self.agent.wake_steward();
         Ok(response)
     }
@@ -275,6 +280,7 @@ impl Operations {
                     "group {group} does not begin: {failure}"
                 )));
             }
+            // A fenced node has a failed log or store, and serves nothing until it is restarted.
             if self.node.host.metrics().fenced.get() != 0 {
                 return Err(BackendError::Fenced.into());
             }
@@ -401,13 +407,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_has_its_place_for_as_long_as_it_goes_on() {
+    fn a_transfer_below_the_minimum_rate_is_too_slow_after_the_grace_period() {
         let second = Duration::from_secs(1);
         assert!(!is_too_slow(STALL_TIMEOUT, 0));
         assert!(is_too_slow(STALL_TIMEOUT + second, 0));
         assert!(!is_too_slow(STALL_TIMEOUT + 10 * second, 10 * MIN_RATE));
-        // The largest group by default, from a client that takes a part whenever it must.
-        let part_a_minute = STALL_TIMEOUT * 10;
-        assert!(is_too_slow(part_a_minute, 10 * PART_BYTES as u64));
+        // A client that reads only one part per `STALL_TIMEOUT` never stalls, but its average rate is too low.
+        let time_for_ten_parts = STALL_TIMEOUT * 10;
+        assert!(is_too_slow(time_for_ten_parts, 10 * PART_BYTES as u64));
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps a node within its memory limit.
 //!
-//! The task measures the groups' indexes, lets the [`policy`] stop the growth of the largest ones, and gives
-//! the remaining memory to the buffers.
+//! Each group keeps an index of its keys in memory. This task measures those indexes periodically. If memory runs short, the
+//! [`policy`] stops the growth of the largest groups, which then refuse new data. The node's buffers get the remaining memory.
 
 pub(crate) mod notices;
 
@@ -32,8 +32,8 @@ fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
     }
 }
 
-/// Keeps the state machine from loading an index that would exceed the memory limit, and get the process killed. Call it before the
-/// log is replayed.
+/// Makes the state machine refuse to load an index that would exceed the memory limit. Such a load could get the process killed.
+/// This function must be called before the log is replayed.
 pub(crate) fn bound_loads(machine: &KvMachine) {
     let limit = MemoryLimit::read();
     machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
@@ -47,17 +47,20 @@ pub(crate) async fn watch(node: NodeParts) {
     loop {
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
+        // `own` is the verdict about this node's memory, as opposed to the verdicts that peers have sent.
         let previous = admission.growth.own().clone();
-        // The verdict lists the groups whose growth is stopped ("stops"), and names the largest group if memory is running out.
+        // `verdict.stops` lists the groups that must not grow. `verdict.warning` names the largest group if memory is running out.
         let verdict = policy::decide(memory, &groups, &previous);
         log_change(node.about.node, memory, &previous, &verdict);
+        // The peers are told, so that they also refuse new data for those groups.
         notifier.send(&node, &verdict.stops);
         admission.growth.set_own(verdict);
-        // The stops that a peer has requested expire unless it repeats them.
+        // A peer's request to stop groups expires unless the peer repeats it.
         for peer in admission.growth.expire(Instant::now()) {
             log_stops(peer, &Stops::new());
         }
 
+        // The buffers are resized to fit into the memory that the indexes leave free.
         let shares = MemoryShares::beside(&admission.settings, limit.bytes, memory.index_bytes);
         admission.resize(&shares);
 
@@ -85,7 +88,7 @@ fn log_change(node: NodeId, memory: Memory, previous: &Verdict, current: &Verdic
     }
 }
 
-/// Logs the groups whose growth a node has stopped. Clients get only etcd's error text, so this line is the record of the cause.
+/// Logs the groups whose growth a node has stopped. Clients get only etcd's generic error text, so only this line shows the cause.
 fn log_stops(node: NodeId, stops: &Stops) {
     if stops.is_empty() {
         tracing::info!(%node, "a node's memory stops no group any more");

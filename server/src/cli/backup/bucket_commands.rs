@@ -1,7 +1,7 @@
 //! Runs `backup keygen`, `verify`, `export` and `forget`. These subcommands need no running node.
 //!
-//! The bucket holds the groups' data, and the records that the directory (the cluster's metadata group) keeps of the groups. A
-//! tenant is the user of a group. A restore gives it a new group, so a tenant can have had several.
+//! The bucket holds the groups' data, and the cluster's metadata records. A tenant is the user of a group. A restore moves the
+//! tenant to a new group, so the backups of one tenant can span several groups.
 
 use std::collections::BTreeSet;
 use std::io::BufWriter;
@@ -32,6 +32,7 @@ use crate::cli::{Failure, print_message, print_note};
 pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
     let (id, earlier_key_count) =
         keys::generate(file).map_err(|error| Failure::node("backup keygen", error))?;
+    // This lists the key file in `.gitignore`.
     ignore_secret(file);
     let advice = match earlier_key_count {
         0 => "Nothing can be restored without this file: keep a copy outside the cluster.",
@@ -72,7 +73,7 @@ fn key_names(ids: &BTreeSet<u64>) -> Vec<String> {
 
 pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let location = args.bucket.location()?;
-    // Without `--directory`, the bucket must hold the backups of only one cluster.
+    // `Fallback::TheOnlyOne`: if `--directory` selects no cluster, the bucket must hold the backups of exactly one.
     let source = &Source::open("backup verify", location, Fallback::TheOnlyOne).await?;
     let request = Request {
         groups: args.groups,
@@ -86,11 +87,13 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let verification = Verification::prepare(source, request).await?;
     let group_count_text = groups(verification.wanted.len());
     let progress_line = || "reading the records".to_owned();
+    // `total` starts as the result for the metadata records. The result of each group is added below.
     let mut total = with_progress(print_note, progress_line, verification.records()).await?;
     for error in &total.errors {
         print_note(&format!("records: {error}"));
     }
     let mut verdicts = pin!(verification.groups());
+    // `reading` prints the number of bytes read while it waits.
     while let Some(verdict) = source.reading(verdicts.next()).await {
         let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
@@ -160,7 +163,9 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
     };
     destination.check_may_write()?;
     let location = args.bucket.location()?;
+    // `choice` describes the restore point that was selected.
     let (choice, snapshot) = Source::export(location, &args.group, args.point.point()).await?;
+    // The snapshot is written to a temporary file, which `finish` moves to the destination.
     let created = partial_file(&args.file);
     let (file, partial) = created.map_err(|source| Failure::file(&args.file, source))?;
     let (file, name) = (file.into_std().await, args.file.display().to_string());

@@ -49,6 +49,7 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
     }
     selected.retain(is_backed_up);
     let uploads = Uploads::new(&directory, args.base);
+    // `groups` formats a count of groups as text.
     let progress = || format!("waiting for {}", groups(uploads.pending(&selected).len()));
     let records_upload = with_progress(print_note, progress, uploads.run(&selected)).await;
     let mut failed_count = 0;

@@ -60,6 +60,7 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
         ));
     }
     policy.warn_of_missing_unit();
+    // Without a directory, only `--port` can be set. `policy.directory` fails if any other setting was given.
     let Some(directory) = policy.directory("set", &connection).await? else {
         let text = set_port(&group, port.unwrap_or_default(), &connection).await?;
         return print_response("set", connection.json, &SetGroupPortResponse {}, &text);

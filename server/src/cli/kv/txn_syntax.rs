@@ -1,7 +1,7 @@
 //! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it with a different
-//! meaning than etcdctl or this module gives it. A note on standard error then says how the argument was interpreted.
+//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it, but gave it
+//! another meaning than etcdctl or this parser does. A note on standard error then says how the argument was interpreted.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -209,8 +209,9 @@ fn read_operand(
 
 fn read_value_operand(operator: &str, value: &Bytes) -> Result<(TargetUnion, String), String> {
     let bound = match operator {
+        // Appending a zero byte gives the next higher value.
         "<=" => [&value[..], &[0]].concat().into(),
-        // Appending a zero byte gives the next higher value. In general there is no next lower value.
+        // In general there is no next lower value.
         ">=" => {
             return Err(
                 "etcd's API has no >= for values: write >, and quote a value that begins with ="
@@ -291,6 +292,7 @@ fn read_range(
     request: fn(Bytes, Bytes) -> Request,
 ) -> Result<Parsed<Request>, String> {
     let is_range_flag = |word: &str| matches!(word, "--prefix" | "--from-key");
+    // A range flag may be the first or the last word. `after` is that flag, or else the text after a quoted key.
     let (key, after) = match (text.split_once(' '), text.rsplit_once(' ')) {
         (Some((flag, key)), _) | (_, Some((key, flag))) if is_range_flag(flag) => {
             (Word::whole(key.trim(), REQUEST_QUOTES), flag)

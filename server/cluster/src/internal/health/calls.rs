@@ -1,4 +1,4 @@
-//! Tracks failed and slow client calls. A call records its outcome at once, because the route of the next call depends on it.
+//! Tracks failed and slow client calls. Each outcome is recorded immediately, because the routing of the next call depends on it.
 //!
 //! A streak is a run of consecutive failed calls of one group.
 
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
 
-/// A call that ends without an outcome after this long counts as failed, even if its client has cancelled it.
+/// A call that is abandoned after waiting this long counts as failed, even if its client has cancelled it.
 pub const LONG_WAIT: Duration = Duration::from_millis(400);
-/// A streak of failures that lasts this long cannot be explained by an election.
+/// The minimum duration of a streak that is reported. A shorter streak may be caused by an election.
 const MIN_FAILING_TIME: Duration = Duration::from_secs(4);
 /// How long a failure or a slow call is remembered. A success ends a streak of failures earlier.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(8);
-/// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less.
+/// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less time.
 const STREAM_OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The groups whose calls keep failing at this node, and the members that have recently been slow, whatever the cause.
@@ -80,7 +80,7 @@ impl Calls {
     }
 }
 
-/// The first and last time at which one stream found its replica out of service.
+/// Decides when a client stream ends because its replica is out of service. Holds the first and last time the outage was observed.
 #[derive(Debug, Default)]
 pub struct OutageTimer(Option<(Duration, Duration)>);
 

@@ -1,4 +1,6 @@
-//! The inputs of a health step. The caller collects these raw facts, and leaves all thresholds to the step.
+//! The inputs of the node's periodic health evaluation, which is called a *step*.
+//!
+//! The caller collects these raw facts, and the step applies all thresholds. The *directory* is the cluster's metadata group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,17 +30,17 @@ pub struct Observations<'a> {
     /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
     pub enrolment: Enrolment,
-    /// Whether peers have a divergent history of the records in the directory, which is the cluster's metadata group.
+    /// Whether the peers' copies of the directory's records have diverged from this node's copy.
     pub has_conflicting_records: bool,
     pub unsettled: Unsettled,
-    /// The groups whose calls keep failing, from [`Calls::failing`](super::Calls::failing).
+    /// The groups whose calls keep failing, each with the member that failed last. See [`Calls::failing`](super::Calls::failing).
     pub failing_calls: BTreeMap<GroupId, NodeId>,
     /// The inputs that have arrived since the last step, in order.
     pub inputs: Vec<Input>,
     pub lookups: &'a dyn Lookups,
 }
 
-/// The facts that a step looks up on demand, only during startup or in trouble. No method blocks.
+/// The facts that a step looks up on demand, which it does only during startup or a fault. No method blocks.
 pub trait Lookups {
     /// Returns the groups that have a replica on this node.
     fn groups(&self) -> Vec<GroupId>;
@@ -48,27 +50,28 @@ pub trait Lookups {
     fn members(&self, group: GroupId) -> Option<Configuration>;
     /// Returns some other nodes from the directory's records, to which this node would forward calls.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
-    /// Fails if this node's machine has lost a disk, and the cluster has not yet repaired that loss. A seat is a machine's fixed
-    /// number, under which each new disk gets a new node id.
+    /// Fails if this node replaces one that lost its disk, and the cluster has not yet repaired that loss.
+    ///
+    /// A *seat* is the fixed number of a machine. The machine keeps its seat when it gets a new disk, but its node id changes.
     fn check_seat(&self) -> Result<(), Unhealed>;
 }
 
-/// The outcome of an action, or a peer's notice.
+/// The result of an action that an earlier step requested, or a notice from a peer.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A peer's response. The health is `None` for a probe, and for a peer of an older release.
+    /// A peer has responded to a health check or a probe. The health is `None` for a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
     /// A peer's notice about full disks.
     Notice(NodeId, Box<PeerRequest>),
-    /// The sending of this node's notice to a peer has ended.
+    /// This node has finished sending its notice to a peer.
     Notified(NodeId),
-    /// The local follower has applied a read index in time.
+    /// The local follower of this group has passed a self-test: it has applied a read index in time.
     TestPassed(GroupId),
-    /// The local follower has not applied a read index in time.
+    /// The local follower of this group has failed that self-test.
     TestFailed(GroupId),
-    /// The replication progress of groups that this node leads.
+    /// The result of a visit, which reads the replication progress of the groups that this node leads.
     Visited(Scope, Vec<LedGroup>),
 }
 
@@ -80,9 +83,10 @@ pub struct Disk {
     pub pace: Pace,
 }
 
-/// The writes for which a disk has free space, from most space to least.
+/// The kinds of writes for which a disk still has space. The variants are ordered from most free space to least.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FreeSpace {
+    /// All writes.
     #[default]
     Puts,
     /// Deletions and the entries that leaders send, but no puts from this node's clients.
@@ -103,7 +107,7 @@ pub enum Pace {
     Stuck,
 }
 
-/// Whether a node can do its work.
+/// The overall state of a node's disk, which decides what writes the node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     Well,
@@ -111,6 +115,7 @@ pub enum Condition {
     NearlyFull,
     /// The node also refuses deletions, and the entries that leaders send.
     Full,
+    /// A write hangs, or the disk returns errors.
     Stuck,
     Failed,
 }
@@ -141,6 +146,7 @@ impl Disk {
 }
 
 impl Condition {
+    /// Whether the node can append the log entries that leaders send.
     pub fn takes_entries(self) -> bool {
         matches!(self, Self::Well | Self::NearlyFull)
     }
@@ -157,7 +163,7 @@ impl From<Condition> for NodeCondition {
     }
 }
 
-/// Whether a node is enrolled in a directory, and in contact with its leader.
+/// Whether a node is registered (enrolled) in a directory, and whether it is in contact with the directory's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Enrolment {
     None,
@@ -175,7 +181,7 @@ pub struct Unsettled {
     pub led_replays: Vec<GroupId>,
     /// The replicas that have their data but must not serve, each with the reason.
     pub withdrawn: BTreeMap<GroupId, Withdrawal>,
-    /// The replicas that no leader is known to have admitted, which means confirmed as members.
+    /// The replicas that are not admitted yet. A replica is *admitted* once its group's leader has confirmed it as a member.
     pub unadmitted: BTreeMap<GroupId, Admission>,
     /// Whether a leader has admitted any replica of this node.
     pub has_admitted: bool,
@@ -194,7 +200,7 @@ impl Unsettled {
     }
 }
 
-/// Whether a replica that no leader has admitted was nevertheless announced to watchers as ready.
+/// Whether the watchers of the node's events were told that a replica is ready, although it is not admitted yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     Withheld,
@@ -209,7 +215,7 @@ pub struct Replica {
     pub is_corrupt: bool,
 }
 
-/// How far a replica has come on its way into service.
+/// The phase of a replica between its creation and normal service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     Absent,
@@ -238,6 +244,7 @@ pub struct LedGroup {
 pub struct Follower {
     pub node: NodeId,
     pub matched: Index,
+    /// Whether messages reach the follower, as far as the leader knows.
     pub is_reached: bool,
     pub needs_snapshot: bool,
 }

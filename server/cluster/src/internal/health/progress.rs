@@ -1,15 +1,15 @@
 //! Detects stalled voters in the groups that this node leads. The node reads their replication progress in periodic "visits".
 //!
-//! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if
-//! that lasts, and has no harmless explanation. The planner replaces a voter that stays stalled, so each of these cases is
-//! exempt:
+//! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if it
+//! stands still for `STALL_TIME`. The planner replaces a voter that stays stalled, so these harmless cases are exempt:
 //! - The voter's node has no connection. That fault is reported separately.
 //! - The disk of either node is full or slow.
 //! - The voter waits for a snapshot, which may be queued behind many others.
 //! - The voter's node is catching up in other groups.
 //!
-//! No exemption applies on a path that drops large packets. A quorum has each committed entry, so a leader with a bad link can
-//! report only a minority as stalled.
+//! These exemptions do not apply if the network path to the voter drops large packets.
+//!
+//! A quorum has each committed entry, so a leader with a bad link can report only a minority as stalled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,9 +19,9 @@ use multiraft_engine::types::{GroupId, Index, NodeId};
 use super::peers::Peers;
 use super::{Action, LedGroup, StepContext, Verdicts};
 
-/// The interval between two visits of the groups with a lagging member.
+/// The interval between two visits to the groups with a lagging member.
 const VISIT_PERIOD: Duration = Duration::from_secs(5);
-/// The interval between two visits of all led groups. Such visits happen only while some node lacks disk space.
+/// The interval between two visits to all groups that this node leads. Such visits happen only while some node lacks disk space.
 const FULL_VISIT_PERIOD: Duration = Duration::from_millis(400);
 /// How long a voter stands still before it is stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const STALL_TIME: Duration = Duration::from_secs(10);
 /// follower ever lacks a committed entry.
 const UNCOMMITTED_GRACE_TIME: Duration = Duration::from_secs(3);
 
-/// The led groups that a visit covers.
+/// Selects which of the groups that this node leads are visited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// The groups in which a member lacks committed entries.
@@ -45,7 +45,7 @@ pub(super) struct Progress {
     lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
     /// The nodes with a voter that stands still.
     suspects: BTreeSet<NodeId>,
-    /// The last time at which each node made progress on a lag that it already had at an earlier visit.
+    /// The last time at which each node was seen to reduce a backlog of entries from an earlier visit.
     catching_up: BTreeMap<NodeId, Duration>,
     visited_at: Duration,
     /// Whether a visit was requested, and its result has not arrived yet.
@@ -131,7 +131,7 @@ impl Progress {
             self.logged_entries = context.observed.logged_entries;
             self.logged_at = Some(context.now);
         }
-        // An entry commits some time after it is logged, so one visit must come a whole period later.
+        // A new entry commits only after a delay. Visits therefore continue until a whole period after the last entry was logged.
         let has_new_entries = self
             .logged_at
             .is_some_and(|at| self.visited_at < at + VISIT_PERIOD);
@@ -204,8 +204,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_that_lacks_only_uncommitted_entries_stands_still_later() {
+    fn a_voter_that_lacks_only_uncommitted_entries_gets_a_grace_period() {
         let (group, node) = (GroupId(7), NodeId::new(2).expect("not 0"));
+        // Each case has the voter's match index, the seconds between two visits, and whether the voter stands still. The leader has
+        // committed entry 5, and its log ends at entry 6.
         for case @ (matched, seconds, want) in
             [(4, 1, true), (5, 1, false), (5, 4, true), (6, 4, false)]
         {

@@ -1,13 +1,14 @@
-//! Tracks whether each local replica has caught up far enough to serve. A replay is that phase of catching up.
+//! Tracks whether each local replica has caught up far enough to serve clients. The phase of catching up is called a *replay*.
+//!
+//! A replay begins when a replica starts, installs its first snapshot, or has its damaged state rebuilt from a snapshot or the log.
 //!
 //! ```text
-//! NoState ─ a start, a refill or a first snapshot ─▶ Replaying ─ it applies a read index ─▶ Current ─ damage ─▶ NoState
+//! NoState ─ a replay begins ─▶ Replaying ─ the replica applies a read index ─▶ Current ─ its state is damaged ─▶ NoState
 //! ```
-//! A refill replaces a damaged state from a snapshot or from the log.
 //!
 //! A replaying replica serves nothing. Otherwise: 1. a group enables authentication; 2. a replica restarts from an older
-//! state; 3. it accepts a watch without credentials; 4. that watch receives all later writes. The replica's own commit index
-//! cannot end the replay, because it is not stored with every write (thesis §3.8).
+//! state; 3. it accepts a watch without credentials; 4. that watch receives all later writes. Reaching the replica's own commit
+//! index is not enough to end the replay, because that index is not stored with every write (thesis §3.8).
 
 use std::time::SystemTime;
 
@@ -44,7 +45,7 @@ impl NodeState {
 }
 
 impl EventHub {
-    /// Returns the phase ("standing") of a group's local replica, as in the diagram above.
+    /// Returns the phase of a group's local replica. The module documentation has a diagram of the phases.
     pub(crate) fn standing(&self, group: GroupId) -> Standing {
         self.standing_and_leader(group).0
     }
@@ -66,7 +67,7 @@ impl EventHub {
         };
         (
             standing,
-            replica.leader.as_ref().and_then(|leader| leader.1),
+            replica.leader.as_ref().and_then(|(_, leader, _)| *leader),
         )
     }
 
@@ -97,7 +98,7 @@ impl EventHub {
         self.node_state.lock().led_replays().collect()
     }
 
-    /// Returns when [`Self::led_replays`] may have grown.
+    /// Waits until [`Self::led_replays`] may have new elements.
     pub(crate) async fn more_replays(&self) {
         self.replay_may_have_leader.notified().await;
     }
@@ -109,6 +110,7 @@ impl EventHub {
         if node_state.replays.get(&group) == Some(&replay) {
             node_state.replays.remove(&group);
             if !is_witness {
+                // The read index also proves that the group's leader accepts this replica as a member.
                 self.on_admitted(&mut node_state, group, SystemTime::now());
             }
         }
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_index_from_before_a_refill_does_not_end_its_replay() {
+    fn a_read_index_from_an_earlier_replay_does_not_end_the_current_one() {
         let (hub, group) = (EventHub::new(NodeId::new(1).expect("not 0")), GroupId(7));
         let begin = || {
             let membership = Arc::default();

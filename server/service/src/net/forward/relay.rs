@@ -1,9 +1,10 @@
-//! Relays the request and response bodies of a forwarded call.
+//! Relays the request and response bodies of a call that this node forwards to a member of the call's group.
 //!
-//! A unary request is buffered within the client's memory budget. A response passes frame by frame, as fast as its client reads.
-//! The tunnel's connection-level flow-control window cannot be exhausted. The window of each response is charged to its group.
-//!
-//! A tunnel is the HTTP/2 connection between two nodes that carries forwarded calls.
+//! Forwarded calls share a *tunnel*, which is an HTTP/2 connection between two nodes. Its connection-level flow-control window
+//! cannot be exhausted, so memory is limited for each call instead:
+//! - A unary request is buffered within the client's memory budget.
+//! - A response is relayed frame by frame, as fast as its client reads. The bytes that its flow-control window may buffer are
+//!   reserved in the memory budget of its group.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -32,8 +33,8 @@ use crate::methods::{Method, PREFIX_BYTES, Shape};
 /// A client that takes no frame for this long counts as not reading.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The error with which this node aborted a client's request stream. The member sees only a reset, which looks like
-/// a lost tunnel.
+/// The error with which this node aborted a client's request stream. It is recorded here because the member sees only a stream
+/// reset, which it cannot tell from a lost tunnel.
 #[derive(Clone, Default)]
 pub(super) struct UploadError(Arc<OnceLock<Status>>);
 
@@ -64,7 +65,7 @@ pub(super) enum Upload {
     Message(Bytes),
     /// A bidirectional stream, which is held back until a member has accepted the call.
     Duplex(Body),
-    /// A client stream. Its receiver responds only at the end, so it can be offered only to the first member.
+    /// A client stream. A member responds only at its end, so the stream cannot be held back, and only one member can be tried.
     ClientStream(Body),
 }
 
@@ -84,7 +85,8 @@ impl Upload {
         })
     }
 
-    /// Returns a body for one member, and the argument for [`Self::start`] in case that member accepts the call.
+    /// Returns a request body for one member. For a bidirectional stream, that body stays empty until the returned sender is passed
+    /// to [`Self::start`].
     pub fn offer(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
         match self {
             Self::Message(message) => (message.clone().into(), None),
@@ -122,8 +124,8 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 
 /// Relays a member's response to the client.
 ///
-/// A stream that breaks ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may have taken effect, so its
-/// error does not invite the client to repeat it.
+/// A broken stream ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may already have taken effect, so it
+/// ends with a timeout, which clients do not retry automatically.
 pub(super) async fn relay(
     response: Response<Body>,
     (method, protocol): (Method, Protocol),
@@ -148,7 +150,7 @@ pub(super) async fn relay(
     });
     let frames = if method.has_response_stream() {
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(charge_while_unread(
+        tokio::spawn(relay_stream(
             frames,
             sender,
             admission.responses.clone(),
@@ -161,8 +163,8 @@ pub(super) async fn relay(
             .as_ref()
             .and_then(Frame::data_ref)
             .map_or(0, |data| max_buffered_bytes(data, protocol));
-        let reservation = charge(admission, group, bytes).await;
-        // A write has taken effect, so its error must not invite a retry.
+        let reservation = reserve_response(admission, group, bytes).await;
+        // If the budget is exhausted, only a repeatable call gets a retryable error. A write has already taken effect.
         if let Some(reservation) = reservation.map_err(|busy| {
             if method.is_repeatable() {
                 busy
@@ -174,6 +176,7 @@ pub(super) async fn relay(
         }
         stream::iter(first.map(Ok)).chain(frames).right_stream()
     };
+    // gRPC reports an error in the trailers. A plain HTTP request (`Page`) has none, so its body is aborted.
     let frames = frames.map(move |frame| match frame {
         Err(status) if protocol != Protocol::Page => {
             let mut trailers = HeaderMap::new();
@@ -198,17 +201,18 @@ fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
     match protocol {
         Protocol::BalancedGrpc | Protocol::Grpc => message.min(window),
         Protocol::Json => message, // the gateway translates whole messages
-        Protocol::Page => first.len(),
+        Protocol::Page => first.len(), // plain HTTP has no length prefix
     }
 }
 
 /// Reserves `bytes` in the group's response budget, and waits for capacity as a local read would.
-async fn charge(
+async fn reserve_response(
     admission: &Admission,
     group: GroupId,
     bytes: usize,
 ) -> Result<Option<ResponseReservation>, Status> {
     let budget = &admission.responses;
+    // `hold` succeeds only if the memory is available at once.
     if let Ok(reservation) = budget.hold(group, bytes) {
         return Ok(reservation);
     }
@@ -223,8 +227,8 @@ async fn charge(
     }
 }
 
-/// Relays a response stream. Most streams are idle, so a stream is charged to the budget only while its client does not read.
-async fn charge_while_unread(
+/// Relays a response stream. Most streams are idle, so memory is reserved for a stream only while its client does not read.
+async fn relay_stream(
     mut frames: impl Stream<Item = Result<Frame<Bytes>, Status>> + Unpin,
     client: mpsc::Sender<Result<Frame<Bytes>, Status>>,
     budget: ResponseBudget,

@@ -8,10 +8,10 @@ use super::{Ended, Session, Watcher};
 use crate::admission::Lane;
 use crate::groups::backend::Backend;
 
-/// How the watchers of a stream were admitted.
+/// Whether the permissions of all watchers of a stream were checked when they were created.
 #[derive(PartialEq, Eq)]
 pub(super) enum Admitted {
-    /// The group's users and roles allowed each of them.
+    /// Each watcher was checked against the group's users and roles.
     ByRules,
     /// At least one watcher was created while this replica had authentication disabled.
     WithoutAuth,
@@ -20,8 +20,8 @@ pub(super) enum Admitted {
 impl<B: Backend> Session<B> {
     /// Returns the reason why the client may not read the watcher's range, or `None` if it may.
     ///
-    /// A stream cannot replace its token, so the token does not expire for this stream. The permission is checked only once: as
-    /// in etcd, a watcher continues after its role is revoked.
+    /// A stream cannot replace its token, so the token stays valid while the stream is open. The permission is checked only
+    /// once: as in etcd, a watcher continues after its role is revoked.
     pub(super) async fn check_reader(
         &mut self,
         watcher: &Watcher,
@@ -36,7 +36,7 @@ impl<B: Backend> Session<B> {
             return Ok(None);
         }
         let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
-        // Queries the state machine with the client's credentials.
+        // `ask_about` runs the check on the state machine, with the client's credentials (`from`).
         let checked = self
             .gate
             .ask_about(group, &self.from, move |machine, from| {
@@ -54,7 +54,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Ends a stream with unchecked watchers once the group has authentication. Its client watches again, under the rules.
+    /// Ends a stream with unchecked watchers once the group has enabled authentication. The client must then watch again.
+    ///
     /// Otherwise: 1. a replica is paused during `auth enable`; 2. it admits a watcher without credentials before it catches
     /// up; 3. that watcher receives all later secrets.
     pub(super) async fn end_if_auth_enabled(&self) -> Result<(), Ended> {
@@ -70,8 +71,8 @@ impl<B: Backend> Session<B> {
         if self.gate.backend().machine().is_open(group) {
             return Ok(true);
         }
-        // `KvMachine::is_open` also returns false while entries wait for the group's key index to load, so query the access rules
-        // directly.
+        // `is_open` is only a fast path: it also returns false while the group's key index is loading and entries wait for it. The
+        // access rules are therefore queried directly.
         let query = self.gate.ask_on(Lane::Watches, group, move |machine| {
             machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())
