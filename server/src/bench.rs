@@ -25,8 +25,10 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
 /// The subcommands of `multiraft bench`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BenchSubcommand {
+    /// The benchmarks that connect to a running cluster.
     #[command(flatten)]
     Workload(internal::Command<ConnectionArgs>),
+    /// The benchmarks that need no running cluster.
     #[command(flatten)]
     Offline(BenchCommand),
 }

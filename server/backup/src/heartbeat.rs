@@ -1,8 +1,9 @@
-//! Backup heartbeats: objects in which each node states where the backups of its groups end, and until when they are complete.
-//! They distinguish an idle group from one whose uploads have stopped, and are unrelated to Raft's heartbeats.
+//! Backup heartbeats distinguish an idle group from one whose uploads have stopped. They are unrelated to Raft's heartbeats.
 //!
-//! Each node overwrites two heartbeat objects in turn. No restore needs them. `docs/internals/backup.md#heartbeats` says when
-//! they are written, which losses they show, and when their time can be too late.
+//! A heartbeat is an object in the bucket. It has a [`Claim`] for each group that its node backs up: where the backup ends, and
+//! until when it is known to be complete. Each node overwrites two such objects alternately. No restore needs them.
+//!
+//! `docs/internals/backup.md#heartbeats` has the schedule, the data losses that heartbeats reveal, and the limits of their times.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::time::Time;
 
 /// The number of backup intervals between two heartbeats of a node that has uploaded nothing new.
 pub const IDLE_INTERVALS: u32 = 10;
-/// A backup counts as late after three intervals plus this time.
+/// The extra time that a backup may take, beyond the allowed number of intervals, before it counts as late.
 pub const GRACE: Duration = Duration::from_secs(10);
 
 /// The body of a heartbeat. For compatibility, fields may only be added.
@@ -37,8 +38,9 @@ pub struct Heartbeat {
     pub claims: Vec<Claim>,
 }
 
-/// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads. The
-/// timeline numbers the group's history, and changes with each quorum recovery or rollback.
+/// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads.
+///
+/// `timeline` identifies a branch of the group's history. Each quorum recovery or rollback begins a new one.
 ///
 /// The directory (the cluster's metadata group) uses the fields differently: `timeline` is the generation of its records, and
 /// `index` is their revision.
@@ -52,7 +54,7 @@ pub struct Claim {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub index: u64,
-    /// The time until which the group had no further change.
+    /// The backup is known to have all changes of the group up to this time.
     #[prost(uint64, tag = "5")]
     pub complete_millis: u64,
     /// The time of the group's last object.
@@ -81,12 +83,12 @@ pub struct Heartbeats {
     newest: Option<Heartbeat>,
     /// The time of the last upload of a heartbeat, by the bucket's clock.
     pub(crate) stored: Time,
-    /// The furthest claim for each group.
+    /// The most advanced claim for each group.
     pub claims: BTreeMap<u32, Claim>,
 }
 
 impl Heartbeats {
-    /// Adds a claim, unless a further one is known for its group.
+    /// Adds a claim, unless a more advanced one is known for its group.
     pub fn note(&mut self, claim: Claim) {
         let known = self.claims.entry(claim.group).or_insert(claim);
         *known = claim.max(*known);
@@ -119,8 +121,8 @@ impl Heartbeats {
         Some(Keep(Duration::from_millis(newest.keep_millis)))
     }
 
-    /// Whether the backup is late: it is complete only until `complete`, and a running leader would have confirmed a later time by
-    /// `now`.
+    /// Whether a backup that is complete until the time `complete` is late at `now`. A running leader would have claimed a later
+    /// time by then.
     pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             let interval = Duration::from_millis(newest.interval_millis);
@@ -129,9 +131,11 @@ impl Heartbeats {
         })
     }
 
-    /// Returns the time up to which `objects` has all changes of a group, or `None` if it ends before the group's claim.
+    /// Returns the time up to which `objects` has all changes of a group. Returns `None` if the objects end before the group's
+    /// claim, which means that some are missing.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
         let last = objects.last().filter(|it| it.name.timeline.group == group);
+        // `capped` returns the writer's timestamp, unless that is far ahead of the bucket's clock.
         let time = last.map_or(Time::default(), Listed::capped);
         let last = last.map(|object| object.name);
         let Some(claim) = self.claims.get(&group) else {
@@ -148,7 +152,7 @@ impl Archive {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {
             let mut heartbeat: Heartbeat = match self.message(&object) {
-                // The node may be overwriting this heartbeat. Its other slot is then intact.
+                // The node may be overwriting this heartbeat. Its other heartbeat object is then intact.
                 Err(error) if error.is_unreadable() => continue,
                 read => read?,
             };

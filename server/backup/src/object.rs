@@ -31,10 +31,11 @@ const TAG_BYTES: usize = 16;
 const NONCE: [u8; 7] = [0; 7];
 const MAX_HEADER_BYTES: u32 = 1 << 20;
 
-/// The metadata of a full copy (base) or an incremental upload (slice). For compatibility, fields may only be added.
+/// The metadata of a *base* (a full copy of a group) or a *slice* (the changes since the previous object). For compatibility,
+/// fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Header {
-    /// The group's digest, which is a sum over its changes. It is `None` while a compaction is still removing old revisions.
+    /// A checksum of the group's state. It is `None` while a compaction is still removing old revisions.
     #[prost(fixed64, optional, tag = "1")]
     pub digest: Option<u64>,
     /// A checksum of the group's settings, from which the next leader learns whether they have changed.
@@ -43,19 +44,19 @@ pub struct Header {
     /// The times at which the group reached the revisions in this object.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// Set on a base if the preceding slices led up to it when it was written. A gap before that base therefore means that an
-    /// object is lost.
+    /// Set on a base if the preceding slices had all changes up to it when it was written. A gap before that base therefore means
+    /// that an object is lost.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
     /// Set on a slice if its base was still uploading. The absence of that base is therefore not damage.
     #[prost(bool, tag = "5")]
     pub lacks_base: bool,
-    /// Whether marks were dropped during an outage, so that the group may have changed between two of them.
+    /// Whether some `marks` were dropped during an outage. The group may then have changed between two of the remaining ones.
     #[prost(bool, tag = "6")]
     pub is_thinned: bool,
 }
 
-/// A revision that the leader had shortly before the given time.
+/// A revision that the group's leader had shortly before the given time. Marks let a restore find the revision for a point in time.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub struct Mark {
     #[prost(uint64, tag = "1")]
@@ -118,8 +119,8 @@ struct Encrypting<'a> {
 
 impl Write for Encrypting<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // The encoder writes again when it is dropped after a failure. The chunk then still has its tag, and exceeds
-        // `CHUNK_BYTES`.
+        // `DeflateEncoder` writes again when it is dropped after a failed write. The chunk then still has its authentication tag,
+        // so it exceeds `CHUNK_BYTES`, and the subtraction fails.
         let free_bytes = CHUNK_BYTES
             .checked_sub(self.chunk.len())
             .ok_or(io::ErrorKind::BrokenPipe)?;
@@ -196,6 +197,7 @@ fn read_header(content: &mut impl Read) -> io::Result<Header> {
 impl Read for Opened {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.content.read(buffer)?;
+        // The compressed stream has ended, so the object must have no further bytes.
         if count == 0 && !buffer.is_empty() && !self.content.get_mut().fill_buf()?.is_empty() {
             return Err(invalid("it goes on after its end"));
         }

@@ -118,10 +118,10 @@ fn description(sweep: &Sweep) -> String {
 }
 
 /// Returns one curve for each number of groups, over the number of writers.
-fn curves(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
+fn curves(sweep: &Sweep, metric: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
     let curve = |groups| {
         let row = sweep.row(groups);
-        let points = row.map(|cell| (f64::from(cell.writers), figure(cell)));
+        let points = row.map(|cell| (f64::from(cell.writers), metric(cell)));
         Curve {
             name: match groups {
                 1 => "1 group".to_owned(),
@@ -190,8 +190,8 @@ fn draw(
         .configure_mesh()
         .x_desc(axis)
         .label_style(font)
-        .x_label_formatter(&|writers| format!("{writers:.0}"))
-        .y_label_formatter(&|figure| tick_label(*figure))
+        .x_label_formatter(&|x| format!("{x:.0}"))
+        .y_label_formatter(&|value| tick_label(*value))
         .light_line_style(WHITE)
         .draw()?;
     for (nth, curve) in curves.iter().enumerate() {
@@ -213,18 +213,18 @@ fn draw(
 }
 
 /// Labels only the ticks that start with 1, 2 or 5. Labels on all ticks of a logarithmic axis would overlap.
-fn tick_label(figure: f64) -> String {
-    if format!("{figure:.0e}").starts_with(['1', '2', '5']) {
-        readable(figure)
+fn tick_label(value: f64) -> String {
+    if format!("{value:.0e}").starts_with(['1', '2', '5']) {
+        readable(value)
     } else {
         String::new()
     }
 }
 
 /// Returns the range of an axis for these values. The upper end is at least twice the lower end.
-fn axis_range(figures: impl Iterator<Item = f64>) -> (f64, f64) {
-    let (low, high) = figures.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), figure| {
-        (low.min(figure), high.max(figure))
+fn axis_range(values: impl Iterator<Item = f64>) -> (f64, f64) {
+    let (low, high) = values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| {
+        (low.min(value), high.max(value))
     });
     if low.is_finite() && high.is_finite() {
         (low, high.max(low * 2.0))

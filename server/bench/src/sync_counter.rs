@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The syncs of a new log that bypass its `Disk`: its directory's entry, and the content and the entry of its identity file.
+/// The number of syncs that the log's `Disk` does not count when a log is created. They are for the entry of the log's directory,
+/// the content of its identity file, and that file's directory entry.
 pub(super) const NEW_LOG_SYNCS: u64 = 3;
 
 /// A counter of sync calls. Its clones share the count.

@@ -14,8 +14,8 @@ use multiraft_engine::types::{GroupId, Index, Term};
 use super::error::{KvError, is_transient};
 use super::machine::{ApplyOutcome, KvMachine};
 
-/// A snapshot that fails with this reason when it is written. The error is not damage: the engine keeps the state and retries
-/// later.
+/// A snapshot whose write always fails with the given reason. The engine does not treat that error as damage: it keeps the
+/// group's state, and retries later.
 struct FailingSnapshot(&'static str);
 
 impl SnapshotView for FailingSnapshot {
@@ -41,7 +41,7 @@ impl StateMachine for KvMachine {
     }
 
     fn try_apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
-        // Applies only the leading entries that are cheap and need no disk access.
+        // Applies entries from the start of the slice, for as long as they are cheap and need no disk access.
         self.apply_light(entries)
     }
 
@@ -63,6 +63,7 @@ impl StateMachine for KvMachine {
     }
 
     fn is_upkeep(&self, command: &Bytes) -> bool {
+        // Upkeep is internal maintenance: a comparison of replicas, or an automatic compaction.
         crate::command::is_upkeep(command.clone())
     }
 
@@ -83,7 +84,7 @@ impl StateMachine for KvMachine {
             }
             view => view?,
         };
-        // A lagging peer that installed this corrupt state could help to outvote the last good replica.
+        // A corrupt state must not spread. A peer that installed it could help to outvote the last good replica in a comparison.
         if self.is_corrupt(group) {
             return Ok(Box::new(FailingSnapshot(
                 "this member has the alarm CORRUPT",
@@ -118,11 +119,13 @@ impl StateMachine for KvMachine {
     }
 
     fn pause_for_shortage(&self) -> bool {
+        // Sleeps before a retry. The result is false if the node is stopping.
         self.pause()
     }
 
     fn prepare_snapshot(&self, group: GroupId) {
-        // This read waits until the group's queued entries are applied. The snapshot itself reports any error again.
+        // This read waits until the group's queued entries are applied. An error is only logged, because `snapshot` will meet it
+        // too.
         if let Err(error) = self.revision(group) {
             tracing::debug!(%group, %error, "a snapshot will say the same");
         }

@@ -1,4 +1,8 @@
-//! The planner's input and output types. Nodes and groups are identified by their ids.
+//! The input and output types of the planner, which places new groups and moves replicas between nodes. Nodes and groups are
+//! identified by their ids.
+//!
+//! If many nodes stop reporting at once, the planner assumes a *mass failure*, and does not replace their replicas until the
+//! operator confirms it.
 
 /// The maximum number of nodes in a cell, which is a set of nodes that share groups.
 pub const CELL_NODES: usize = 30;
@@ -20,7 +24,8 @@ pub struct Node {
     pub health: Health,
     /// Whether the operator has confirmed the node's failure, so that it does not count towards a mass failure.
     pub is_confirmed_down: bool,
-    /// A node that previously had the same address. A group with that voter may get this node only as its replacement.
+    /// An earlier node that had the same address. If that node is a voter of a group, this node may join the group only to replace
+    /// it.
     pub predecessor: Option<u32>,
 }
 
@@ -44,14 +49,14 @@ pub enum Health {
     /// The node reports regularly.
     #[default]
     Up,
-    /// The node has missed its last reports, or has not yet reported to the directory's current leader. It takes no replicas, and
-    /// counts towards no quorum.
+    /// The node has missed its last reports, or has not yet reported to the current leader of the directory (the cluster's metadata
+    /// group). It takes no replicas, and counts towards no quorum.
     Late,
-    /// The node counts towards a mass failure.
+    /// The node has not reported for so long that it counts towards a mass failure.
     Silent,
-    /// Moves to the node are undone.
+    /// The node has not reported for so long that moves to it are undone.
     Absent,
-    /// The node's replicas are replaced.
+    /// The node has not reported for so long that its replicas are replaced.
     Dead,
 }
 
@@ -71,8 +76,8 @@ pub struct Group {
     pub bytes: u64,
     /// The reason why the group must not move, if there is one.
     pub hold: Option<Hold>,
-    /// Whether the group takes priority over all others, and is exempt from limits, cells and the mass failure guard. The
-    /// directory is such a group.
+    /// Whether the group takes priority over all others. It is then exempt from limits and cells, and moves even during a mass
+    /// failure. The directory (the cluster's metadata group) is such a group.
     pub is_essential: bool,
 }
 

@@ -1,11 +1,11 @@
-//! Tracks unfit voters. A voter is unfit if its node is up, but it has no usable state, makes no progress, or is unreachable for
-//! its group's leader.
+//! Tracks unfit voters for the directory, the group that manages the cluster. A voter is unfit if its node is up, but the replica
+//! has no usable state, makes no progress, or cannot be reached by its group's leader.
 //!
-//! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then prefers other nodes for ten
-//! minutes, as it does after a stalled move.
+//! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then avoids that node for ten
+//! minutes. It also avoids the target node of a replica move that has stalled.
 //!
-//! A group's leader reports the voters that it cannot reach. That report cannot arrive if the unreachable node leads the
-//! directory. In that case, the group's leader transfers its leadership to a voter that reaches both nodes.
+//! A group's leader reports the voters that it cannot reach to the directory's leader. That report cannot arrive if the directory's
+//! leader is on the unreachable node. The group's leader then transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_REPORT_PERIOD.as
 const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 
 /// An unbroken series of reports that one voter is unfit.
+///
+/// Its times are on the clock `now.led`, which measures how long the directory's leader has been able to receive reports.
 #[derive(Debug, Default)]
 pub(super) struct Unfit {
     /// The time of the first report, or `None` if the entry only records a stalled move.
@@ -57,7 +59,8 @@ impl Directory {
         (unfit.last_report_at, unfit.has_failed) = (self.now.led, true);
     }
 
-    /// Expires old reports, and passes the failed voters to the planner. A node that is not up is handled by its health instead.
+    /// Expires old reports, and passes the failed voters to the planner, which chooses replica moves. Reports about a node that is
+    /// not up are dropped, because the planner acts on that node's health instead.
     pub(super) fn update_planner_unfit(&mut self) {
         let mut entries = std::mem::take(&mut self.unfit);
         entries.retain(|&(group, node), unfit| {
@@ -67,8 +70,8 @@ impl Directory {
                 age < REPORT_LIFETIME && self.health(node) == Health::Up
             } else {
                 // The node is not a voter. The entry stays for as long as the group should avoid that node.
-                let step = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
-                age < AVOIDANCE_TIME && unfit.has_failed && step.is_none_or(|it| it.to != node)
+                let active_move = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
+                age < AVOIDANCE_TIME && unfit.has_failed && active_move.is_none_or(|it| it.to != node)
             }
         });
         let failed = entries.iter().filter(|(_, unfit)| unfit.has_failed);
@@ -79,6 +82,8 @@ impl Directory {
     /// Refuses a quorum recovery that leaves out a member of a working majority. Otherwise: 1. one member loses its links to the
     /// others; 2. the operator recovers the group on that member; 3. the others are removed from the group, and their
     /// acknowledged writes are lost.
+    ///
+    /// `survivors` has the group and the nodes that the recovery would keep. The returned change is always empty.
     #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;

@@ -1,5 +1,5 @@
-//! Password hashing with bcrypt, as in etcd. Hashing and verifying take tens of milliseconds, so they never run in the apply
-//! stage.
+//! Hashes passwords with bcrypt, as etcd does. Hashing and verifying take tens of milliseconds, so they never run on the thread
+//! that applies log entries.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,8 +10,8 @@ use super::{Auth, AuthRefusal, User};
 
 /// The default bcrypt cost, the same as etcd's `--bcrypt-cost`. Each increment doubles the work.
 const COST: u32 = 10;
-/// The maximum cost of a hash that a client supplies, which etcd's API permits. At this cost a login takes a quarter of a second
-/// of CPU time; at bcrypt's own maximum it would take a day.
+/// The maximum cost of a hash. etcd's API lets a client supply its own hash, and so choose the cost. At this cost a login takes a
+/// quarter of a second of CPU time; at bcrypt's own maximum it would take a day.
 #[doc(hidden)]
 pub const MAX_COST: u32 = 12;
 /// The maximum length of a password. bcrypt ignores any further bytes.
@@ -36,8 +36,8 @@ pub fn hash_with_cost(password: &str, cost: u32) -> Result<String, AuthRefusal> 
     Ok(BASE64_STANDARD.encode(hash.format_for_version(Version::TwoA)))
 }
 
-/// Checks a client's hash before it is proposed. The apply stage does not check the length, because the log may hold longer
-/// hashes.
+/// Checks a client's hash before it is proposed. The length is not checked again when the entry is applied, because the log may
+/// already hold longer hashes.
 pub fn check(hash: &str) -> Result<(), AuthRefusal> {
     if decode(hash)?.len() > MAX_HASH_BYTES {
         return Err(AuthRefusal::NoPasswordUser);

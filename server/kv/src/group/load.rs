@@ -1,12 +1,9 @@
-//! Builds a group's in-memory state from its stored rows, and checks them against its digest.
+//! Builds a group's in-memory state from its rows in the store, and verifies them against the stored checksums.
 //!
-//! [`Group::open`] reads the summary and the settings, which stay in memory. The index of keys is loaded for a group in
-//! use, and unloaded when it is idle.
-//!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. The *summary* is the row
-//! with a group's applied index, revisions, checksums and totals. The *digest* is a checksum of a group's state: a sum of the
-//! hashes of its rows. *Settings* are the rows for everything but keys: leases, users, roles, the name, alarms and options. A
-//! *head* is the row of a change without its long value, which has a row of its own.
+//! Loading has two steps:
+//! 1. [`Group::open`] reads the *summary* row (applied index, revisions, checksums and totals) and the *settings* rows (leases,
+//!    users, roles, the name, alarms and options). These stay in memory.
+//! 2. [`Group::load_keys`] builds the index of keys. The index is loaded for a group in use, and unloaded when the group is idle.
 
 use std::sync::Arc;
 
@@ -26,7 +23,7 @@ use crate::store::{View, damaged_row};
 const STEP_BYTES: usize = 1 << 20;
 
 impl Group {
-    /// Reads a stored group without its index. Returns `None` if its tree has no checkpoint.
+    /// Reads a stored group without its index. Returns `None` if the store has no checkpoint (saved state) of the group.
     pub fn open(
         id: GroupId,
         view: &View,
@@ -36,12 +33,15 @@ impl Group {
             return Ok(None);
         };
         let mut group = Box::new(Self::new(id, summary.state, Arc::clone(cached)));
+        // `swept_revision` is the last compacted revision whose obsolete changes are all deleted.
         (group.keys, group.swept_revision) = (Keys::unloaded(summary), summary.swept_revision);
         group.load_settings(view)?;
+        // The digest is a checksum of the group's whole state.
         if group.digest() != summary.digest {
             return Err(StoreError::Mismatch { group: id });
         }
         group.leases.clock = Clock::load(view.lease_checkpoint()?);
+        // The state has not been compared with the other replicas since it was opened.
         group.compared_version = None;
         Ok(Some(group))
     }
@@ -63,6 +63,7 @@ impl Group {
             }
             self.settings.load(&key, &value);
         }
+        // Computes the permitted key ranges of all users from their roles.
         self.auth.refresh(|_| true);
         Ok(())
     }
@@ -78,6 +79,7 @@ impl Group {
         let damaged = || damaged_row(self.id, RowKind::Revision);
         let (mut keys, mut last) = (Keys::default(), None);
         let mut next_reservation_at = STEP_BYTES;
+        // A head is the row of one change, without a long value. The index needs no values.
         for row in view.heads(Revision::default()) {
             let (revision, row) = row?;
             let head = Head::decode(&row).ok_or_else(damaged)?;
@@ -109,7 +111,8 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the index and the values out of a group whose changes are all stored. The caller frees them without its lock.
+    /// Takes the index and the values out of a group whose changes are all stored. They are returned so that the caller can free
+    /// them after it has released the group's lock.
     #[must_use]
     pub fn unload_keys(&mut self) -> impl Sized + use<> {
         let unloaded = Keys::unloaded(self.summary());

@@ -1,12 +1,10 @@
-//! Checkpoints, which write all changes of one group that are so far only in memory (*unstored*) to the store, as one atomic batch.
+//! Writes checkpoints. A group applies its entries in memory, where the changes are *unstored*. A checkpoint writes all unstored
+//! changes of one group to the on-disk store, as one atomic batch.
 //!
 //! The batch is collected under the group's lock, so it never holds a partly applied entry. It is written without that lock.
+//! Both the group's in-memory state and its locks are in the group's [`Slot`].
 //!
 //! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
-//!
-//! A *slot* holds one group's in-memory state and its locks. An *edit* is a change of a group's state that must be stored before
-//! its index is unloaded. The *summary* is the row with a group's applied index, revisions, checksums and totals. A *lease
-//! checkpoint* is a log entry with the ages of the leases, from which the next leader continues.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,14 +35,18 @@ const SMALL_BYTES: u64 = 1 << 20;
 
 /// Everything that has changed in a group since its last checkpoint.
 struct Delta {
+    /// The row with the group's applied index, revisions, checksums and totals.
     summary: Summary,
-    /// The group's count of edits when the delta was taken.
+    /// The group's count of edits when the delta was taken. An edit is any change of state other than a higher applied index.
     edits: u64,
+    /// The changes of keys, in the order of their revisions.
     changes: Vec<Arc<Change>>,
+    /// The changed rows that are not keys, such as leases and users. A value of `None` deletes its row.
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// The changes that a compaction has made obsolete, whose rows are deleted.
     dropped: Vec<Dropped>,
-    /// The lease checkpoint, if it is new.
+    /// The ages of the leases as the leader last logged them, if they are not stored yet. The next leader continues from these
+    /// ages.
     leases: Option<Checkpoint>,
 }
 
@@ -128,19 +130,23 @@ impl KvMachine {
         self.inner.store.sync_counter()
     }
 
-    /// Makes one group's applied entries durable. Returns false after a transient error, such as a lack of disk space or
-    /// descriptors, or the group is damaged.
+    /// Makes one group's applied entries durable. Returns false if the group is damaged, or after a transient error such as a lack
+    /// of disk space or file descriptors.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
             Ok(()) => Ok(self.applied(id).is_ok()),
+            // `passes` is true for a transient error.
             Err(error) if error.passes() => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Writes the checkpoints before a shutdown: those of groups that would be slow to load, those with urgent edits (which affect
-    /// access to the group), and a few small ones. Replaying a small group's log costs less than the syncs of its checkpoint. An
-    /// election alone causes no checkpoint.
+    /// Writes checkpoints before a shutdown, for these groups:
+    /// - large groups, which would be slow to load for a replay;
+    /// - groups with urgent edits, which affect access to the group;
+    /// - a few small groups. The others are skipped, because replaying their logs costs less than the syncs of their checkpoints.
+    ///
+    /// An election alone causes no checkpoint.
     pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
         let (inner, started_at) = (&self.inner, Instant::now());
         let (mut to_store, mut small) = (Vec::new(), Vec::new());
@@ -197,8 +203,8 @@ impl Inner {
         }
     }
 
-    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned, and
-    /// the next checkpoint halts the group.
+    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned,
+    /// and the next checkpoint halts the group.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
         let Some(mut delta) = Delta::take(group) else {
             return Ok(());
@@ -211,12 +217,12 @@ impl Inner {
         written
     }
 
-    /// Works like [`Self::read_group`], for taking the view of a snapshot or backup. Such a view keeps the group's unstored changes
-    /// in memory until it is written.
+    /// Works like [`Self::read_group`], for a `view` function that captures the group's state for a snapshot or backup. The
+    /// captured state keeps the group's unstored changes in memory until the snapshot or backup is written.
     ///
-    /// If those changes alone exceed the budget of all groups, they are stored first. Otherwise: 1. a backup keeps a large deletion
-    /// in memory; 2. a checkpoint stores that deletion, so the next large deletion is admitted; 3. the kernel kills a node whose
-    /// tenant was freeing space.
+    /// If those changes alone exceed the memory budget of all groups, they are stored first. Otherwise: 1. a backup keeps the
+    /// changes of a large deletion in memory; 2. a checkpoint stores them, so the next large deletion is admitted; 3. the node runs
+    /// out of memory, and the kernel kills it.
     pub(super) fn take_view<T>(
         &self,
         id: GroupId,
@@ -251,7 +257,8 @@ impl Inner {
         written
     }
 
-    /// Wakes the scheduler if unstored changes or cached values take too much memory to wait for its next round.
+    /// Wakes the scheduler, which starts checkpoints and trims caches, if unstored changes or cached values take too much memory to
+    /// wait for its next round.
     pub(super) fn wake_scheduler_if_needed(&self) {
         let threshold = self.scheduler.checkpoint_threshold();
         // An excess of up to an eighth can wait.
@@ -262,7 +269,7 @@ impl Inner {
         }
     }
 
-    /// Whether the unstored changes exceed the limit up to which entries are applied.
+    /// Whether the unstored changes take so much memory that no further entries may be applied.
     pub(super) fn has_too_much_unstored(&self) -> bool {
         self.unstored_bytes.load(Ordering::Relaxed)
             > self
@@ -270,7 +277,8 @@ impl Inner {
                 .apply_limit(self.scheduler.checkpoint_threshold())
     }
 
-    /// Writes checkpoints on the apply stage's own thread while too much is unstored. On a full disk it waits for free space.
+    /// Writes checkpoints on the thread that applies entries, until the unstored changes fit their limit. The largest group is
+    /// first. On a full disk the call waits for free space.
     pub(super) fn limit_unstored(&self) -> Result<(), StoreError> {
         self.wake_scheduler_if_needed();
         self.store.space.retry_while_full(|| {
@@ -285,7 +293,8 @@ impl Inner {
     }
 }
 
-/// Discards a group's memory if the error is damage of its tree, and returns any other error. The caller holds `checkpoint_lock`.
+/// Halts a group and discards its in-memory state if the error means that its files are damaged. Returns any other error.
+/// The caller holds `checkpoint_lock`.
 pub(super) fn halt_if_damaged(
     id: GroupId,
     slot: &Slot,

@@ -4,16 +4,17 @@
 //! entries ─▶ need no keys: applied without the index
 //!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
 //!        └─▶ many: deferred, while a loader or a reader builds the index ──────────┘
-//! ``` The apply stage does not wait for a large index, because all groups that share its thread would wait too. It *defers* the
-//! group's entries instead. They are applied as soon as the index is built, and readers wait for that.
+//! ```
 //!
-//! The engine counts deferred entries as applied. A checkpoint stores the true applied index, so a restart replays them. Only
-//! their responses are lost, which is why requests wait for their group to load before they are proposed ([`KvMachine::load`]).
+//! The thread that applies entries (the *apply stage*) does not wait for a large index, because all groups that share the thread
+//! would wait too. It *defers* the group's entries instead. They are applied as soon as the index is built, and readers wait for
+//! that.
+//!
+//! The engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true applied
+//! index, so a restart replays them. Only their responses are lost. A request therefore waits for its group to load before it is
+//! proposed ([`KvMachine::load`]).
 //!
 //! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
-//!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A *slot* holds one
-//! group's in-memory state and its locks.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -53,9 +54,9 @@ impl Deferred {
         self.entries.is_none() && self.error().is_none()
     }
 
-    fn push(&mut self, run: &[(GroupId, Entry)]) {
-        self.bytes += run.iter().map(|run| run.1.payload.len()).sum::<usize>();
-        let entries = run.iter().map(|(_, entry)| entry.clone());
+    fn push(&mut self, batch: &[(GroupId, Entry)]) {
+        self.bytes += batch.iter().map(|(_, entry)| entry.payload.len()).sum::<usize>();
+        let entries = batch.iter().map(|(_, entry)| entry.clone());
         self.entries.get_or_insert_default().extend(entries);
     }
 
@@ -88,7 +89,8 @@ impl KvMachine {
 impl Inner {
     /// Runs `read` on a group under its read lock, and loads its index first if necessary.
     ///
-    /// An unknown group appears empty, and no slot is created for it, because clients may ask for any id.
+    /// An unknown group appears empty. No [`Slot`] (a group's in-memory state and locks) is created for it, because clients may ask
+    /// for any id.
     pub(super) fn read_with_index<T>(
         &self,
         id: GroupId,
@@ -120,6 +122,7 @@ impl Inner {
         let mut pin = None;
         loop {
             if needs_keys {
+                // Marks the index as used, which keeps it in memory for a while.
                 slot.touch();
             }
             match &*slot.memory.read() {
@@ -129,6 +132,7 @@ impl Inner {
                 Memory::Damaged => return Err(damaged(id)),
                 Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
             }
+            // The pin keeps the index from being unloaded again before the read.
             pin.get_or_insert_with(|| self.pin(id));
             slot.on_load_requested();
             self.evict_indexes(slot.keys.load(Ordering::Relaxed));
@@ -145,11 +149,13 @@ impl Inner {
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
         let slot = self.slot(id);
         let mut stored = self.read_stored(id);
+        // Retries while the storage device fails. `pause` sleeps, and returns false if the node is stopping.
         while stored.as_ref().is_err_and(StoreError::is_outage) && self.store.space.pause() {
             stored = self.read_stored(id);
         }
         match stored {
             Ok(Some(group)) => {
+                // Makes the group's name and port known to request routing.
                 self.publish_name(&group);
                 let mut memory = slot.memory.write();
                 *memory = Memory::Idle(group);
@@ -173,6 +179,7 @@ impl Inner {
         }
         let checkpoint_lock = slot.checkpoint_lock.try_lock(); // waiting would break the order of locks
         memory.transition(Memory::Loading);
+        // `publish` updates the slot's copies of this state, which are read without the lock.
         slot.publish(&memory);
         slot.deferred.lock().entries.get_or_insert_default();
         if let Err(error) = self.build(id, &mut memory) {
@@ -224,6 +231,7 @@ impl Inner {
         // This thread clears the flag and then reads the pins. A request adds its pin and then reads the flag. So at least one of
         // the two sees the other's write.
         slot.is_loaded.store(false, Ordering::SeqCst);
+        // The index is still needed while the group has changes that are not on disk, or a compaction is still deleting rows.
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
@@ -241,7 +249,7 @@ impl Inner {
     }
 
     /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred. No client
-    /// receives the responses, so their budget is zero.
+    /// receives the responses, so they get a memory budget of zero bytes.
     ///
     /// If the caller holds `checkpoint_lock`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
     /// keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
@@ -286,13 +294,13 @@ impl Inner {
         }
     }
 
-    /// Locks a group's memory for applying a run of entries. If that would block other groups for too long, defers the entries
-    /// and returns `None`.
+    /// Locks a group's memory for applying a batch of its entries. If that would block other groups for too long, defers the
+    /// entries and returns `None`.
     pub(super) fn lock_or_defer<'a>(
         &self,
         id: GroupId,
         slot: &'a Slot,
-        run: &[(GroupId, Entry)],
+        batch: &[(GroupId, Entry)],
     ) -> Option<RwLockWriteGuard<'a, Memory>> {
         let mut has_waited = false;
         loop {
@@ -300,7 +308,7 @@ impl Inner {
                 let mut deferred = slot.deferred.lock();
                 let is_loading = deferred.entries.is_some() && (has_waited || !deferred.is_empty());
                 if is_loading && deferred.bytes < self.budget.deferred {
-                    deferred.push(run);
+                    deferred.push(batch);
                     return None;
                 }
             }
@@ -308,8 +316,9 @@ impl Inner {
             let Some(mut memory) = slot.memory.try_write_for(LOCK_TIMEOUT) else {
                 continue;
             };
+            // The number of rows that must be read to build the index.
             let changes = match &*memory {
-                Memory::Idle(group) if run.iter().any(|(_, entry)| needs_keys(group, entry)) => {
+                Memory::Idle(group) if batch.iter().any(|(_, entry)| needs_keys(group, entry)) => {
                     group.keys.changes()
                 }
                 Memory::Loading(group) => group.keys.changes(),
@@ -325,7 +334,7 @@ impl Inner {
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
             } else if changes > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
-                slot.deferred.lock().push(run);
+                slot.deferred.lock().push(batch);
                 self.loads.add(id);
                 return None;
             } else {
@@ -348,7 +357,7 @@ impl Inner {
             .is_err_and(|error| is_transient(&error))
     }
 
-    /// A job of the loader pool. It retries while deferred entries wait; a group that was removed has none.
+    /// Loads a group on a background thread. Retries after an error for as long as deferred entries wait. A removed group has none.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
         while let Err(error) = self
@@ -365,6 +374,7 @@ impl Inner {
             }
             thread::sleep(RETRY_PERIOD);
         }
+        // Unloads other groups if the indexes now exceed their memory limit. The argument is the size of a further index to fit.
         self.evict_indexes(0);
     }
 }

@@ -1,11 +1,11 @@
 //! Verifies client certificates that were signed by a tenant's own certificate authority (CA).
 //!
+//! A tenant is the owner of one group. The directory, which holds the cluster's metadata, assigns the tenant ids. The generation
+//! of a tenant's credentials rises each time they are rotated.
+//!
 //! All tenant CAs have the same subject. The CA's key identifier, which each issued certificate repeats, names the tenant.
 //! A tenant controls every byte of the certificates that it issues. The identifier is trustworthy only because it selects the
 //! one public key that must verify the signature. No other name in the certificate grants a right on the node.
-//!
-//! A tenant is the owner of one group. The generation of its credentials rises each time they are rotated. The directory, which
-//! holds the cluster's metadata, assigns the tenant ids.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Distinguishes a group whose clients read their responses slowly from a group whose clients read nothing.
 //!
-//! A response keeps all its memory until its last byte is sent, so a group's reserved amount does not show the difference.
+//! A response keeps all its memory until its last byte is sent, so a group's memory use does not show the difference. A large
+//! response is therefore sent in pieces, and each piece that is taken counts as progress.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tonic::body::Body;
 
-/// A client that reads nothing for this long is stuck. If a stuck group holds half of its share of the response budget, its
-/// further reads are refused instead of queued.
+/// A group is stuck if its clients read nothing for this long. If a stuck group holds half of its share of the memory for
+/// responses, its further read requests are refused instead of queued.
 pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
-/// A larger response is sent in pieces of this size.
+/// The maximum size of one piece of a response.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
 
 /// The time of each group's last progress. Entries older than [`STUCK_TIME`] are removed eventually.
@@ -31,6 +32,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Records that the group has made progress now. Adding a new group also removes the expired entries.
     pub(super) fn record(&self) {
         let (mut times, now) = (self.times.lock(), Instant::now());
         if times.insert(self.group, now).is_none() {

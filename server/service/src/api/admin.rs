@@ -80,6 +80,7 @@ impl Admin for AdminService {
         request: Request<MakeSnapshotRequest>,
     ) -> Reply<MakeSnapshotResponse> {
         let group = convert::group_id(request.into_inner().group_id)?;
+        // `snapshot_of` takes a snapshot, and returns the group's status. Its field `snapshot` is the snapshot's log index.
         let index = self.0.snapshot_of(group).await?.snapshot.0;
         Ok(Response::new(MakeSnapshotResponse { index }))
     }
@@ -90,6 +91,7 @@ impl Admin for AdminService {
     ) -> Reply<PromoteMemberResponse> {
         let PromoteMemberRequest { group_id, node_id } = request.into_inner();
         let (group, node) = (convert::group_id(group_id)?, convert::node_id(node_id)?);
+        // With `OnRefusal::Wait`, a refused promotion is retried instead of failing at once.
         let members = self.0.promote(group, node, OnRefusal::Wait).await?;
         Ok(Response::new(PromoteMemberResponse { members }))
     }
@@ -152,7 +154,7 @@ impl Admin for AdminService {
         let may_be_stale = request.metadata().contains_key(UNCONFIRMED);
         let export = self.0.export(group, may_be_stale).await?;
         let mut response = Response::new(export.parts);
-        // An export is unconfirmed if no quorum has confirmed that it is current.
+        // Metadata keys flag an export that is corrupt, or that no quorum has confirmed as current. Their value means nothing.
         let stale = (!export.is_confirmed).then_some(UNCONFIRMED);
         let corrupt = export.is_corrupt.then_some(CORRUPT_EXPORT);
         for metadata_key in stale.into_iter().chain(corrupt) {

@@ -1,12 +1,13 @@
-//! Backs up the records of the directory, the group that lists the cluster's nodes and groups.
+//! Backs up the cluster's metadata to the bucket (the backup's object storage).
 //!
-//! The directory's leader uploads the records, and every other node checks that they appear in the bucket.
+//! The metadata consists of *records* of nodes and groups. They are kept by a Raft group, the *directory*, and each node has a
+//! copy. The directory's leader uploads the records, and every other node checks that they appear in the bucket.
 //!
 //! A node uploads no group before it has decrypted the records.
 //! Otherwise: 1. one node has another URL or key; 2. its uploads succeed; 3. a restore finds the groups of that node missing.
 //!
-//! A node uploads only records that descend from the bucket's newest ones.
-//! A leader whose records do not, as after a rollback of its disk, begins a new timeline (a branch of the backup's history).
+//! An upload normally continues the history of the bucket's newest records: it *descends* from them. A leader whose records do not,
+//! as after a rollback of its disk, begins a new *timeline* (a branch of the backup's history).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{QUORUM_TIMEOUT, SECOND, Shipper, Trigger};
 use crate::groups::Backend;
 
+/// The time between two checks of whether a new leader has loaded its records.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of the backup of the records on this node.
@@ -37,7 +39,9 @@ pub(super) struct RecordsFeed {
     verified_ancestor: Mutex<Option<RecordsName>>,
     /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
     pending_upload: Mutex<Option<(RecordsPosition, Instant)>>,
+    /// The error of the last attempt, if it failed.
     error: Mutex<Option<String>>,
+    /// Allows only one `sync_records` at a time.
     sync_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -79,8 +83,8 @@ impl Shipper {
         group.and_then(|group| self.node.events.leader(group)) == Some(self.node.about.node)
     }
 
-    /// Returns the position (generation, revision and term) of this node's copy of the records.
-    /// `None` if the node has just joined, and so has revision 0 and lacks the groups.
+    /// Returns the version of this node's copy of the records, as `((generation, revision), term)`. A recovery of the directory
+    /// raises the generation. Returns `None` if the node has just joined, and so has revision 0 and lacks the groups.
     ///
     /// The position includes the leader's term, so that each new leader uploads. Otherwise: 1. a node with a wrong URL is
     /// elected; 2. it uploads the records and its groups to its own empty bucket; 3. the records do not change, so no other node
@@ -99,9 +103,11 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             let mut pause = SECOND;
+            // `in_directory` returns the position of the stored records in the form of `own_position`, without their timeline.
             let stored = self.records.newest().map(RecordsName::in_directory);
             let needs_check = self.records.error.lock().is_some()
                 || (self.leads_directory() && !self.records.descends_from_newest());
+            // The positions differ if the bucket is behind this node, or has a later generation or revision.
             if let Some(own) = self
                 .own_position()
                 .filter(|own| needs_check || stored.is_none_or(|it| it < *own || it.0 > own.0))
@@ -142,6 +148,7 @@ impl Shipper {
             let pruning = self.work(move |_, archive| archive.thin_records(keep));
             pruning.await
         };
+        // The job belongs to no group, so its errors are recorded for the id 0. It runs at the very end of each period.
         self.prune_periodically((GroupId(0), Duration::ZERO), prune)
             .await;
     }
@@ -166,7 +173,7 @@ impl Shipper {
         }
     }
 
-    /// Reads the records from the bucket, unless this node has done so already.
+    /// Reads the records from the bucket, unless this node has done so already. That proves that its URL and key are right.
     pub(super) async fn open(self: &Arc<Self>) -> Result<(), Error> {
         if self.records.newest().is_some() {
             return Ok(());
@@ -174,14 +181,14 @@ impl Shipper {
         self.sync_records(Trigger::Interval).await
     }
 
-    /// Runs [`Self::compare_records`] on a blocking thread, and stores its result.
+    /// Runs [`Self::find_or_upload_newest_records`] on a blocking thread, and stores its result.
     pub(super) async fn sync_records(self: &Arc<Self>, trigger: Trigger) -> Result<(), Error> {
         let sync_lock = Arc::clone(&self.records.sync_lock).lock_owned().await;
         let synced = self.work(move |this, archive| {
             let (_guard, directory) = (sync_lock, archive.directory);
             // A new cluster has no records for a moment. The inner result keeps that error out of the log.
             let newest = this
-                .compare_records(archive, trigger)?
+                .find_or_upload_newest_records(archive, trigger)?
                 .ok_or(Error::NoRecords { directory });
             Ok(newest.map(|newest| {
                 this.records.newest.send_replace(Some(newest));
@@ -197,8 +204,8 @@ impl Shipper {
     }
 
     /// Returns the name of the newest records in the bucket.
-    /// The leader, or a stopping node, first uploads its own if they are newer.
-    fn compare_records(
+    /// The directory's leader, or a stopping node, first uploads its own records if they are newer.
+    fn find_or_upload_newest_records(
         &self,
         archive: &Archive,
         trigger: Trigger,
@@ -206,6 +213,7 @@ impl Shipper {
         let known = self.records.newest();
         let may_upload = self.leads_directory() || (trigger == Trigger::Stop && known.is_some());
         let may_upload = may_upload && self.own_position().is_some();
+        // `create` makes the cluster's folder in a `file://` bucket. `RequestForBase` is the operator's request for a full backup.
         if known.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
@@ -221,6 +229,7 @@ impl Shipper {
         if trusted.is_some() && !may_upload {
             return Ok(newest);
         }
+        // The content of the newest readable records, if they are on the newest timeline.
         let stored = match archive.last_records(&listed) {
             Ok((at, records)) => (Some(listed[at].name.timeline())
                 == newest.map(RecordsName::timeline))
@@ -231,7 +240,10 @@ impl Shipper {
         };
         let mut needs_upload = trigger == Trigger::RequestForBase;
         if trusted.is_none() {
+            // `learn` updates the first group id that the backup has not used.
             self.ids.learn(archive, &listed, stored.as_ref())?;
+            // Each version of the records is stored in several copies. It is uploaded again if one of them is missing or
+            // unreadable.
             let copies = listed.iter().rev().take(RECORDS_COPIES);
             let copies =
                 copies.filter(|copy| Some(copy.name.position) == newest.map(|it| it.position));
@@ -271,13 +283,13 @@ impl Shipper {
         trigger: Trigger,
     ) -> Result<Option<u32>, Error> {
         let (end @ (generation, index), _) = newest.in_directory();
-        let continues = || {
+        let continues_bucket_history = || {
             self.own_position().is_some_and(|own| own.0 >= end)
                 && stored.is_none_or(|stored| descends(&self.own_records(), stored))
         };
-        // A copy that is merely stale catches up during the wait.
-        let is_confirmed = !continues() && archive.bucket.wait(self.confirm_records())?;
-        if continues() {
+        // This node's copy may only be stale. It then catches up while the node confirms its leadership.
+        let is_confirmed = !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
+        if continues_bucket_history() {
             return Ok(Some(newest.timeline()));
         }
         if !self.leads_directory() {
@@ -287,8 +299,8 @@ impl Shipper {
             let group = directory_group(generation);
             return Err(Error::Ahead { group, index });
         }
-        // A retired node must not begin a timeline. Otherwise: 1. the nodes that a recovery has declared lost start
-        // again; 2. they elect a leader of their old directory; 3. its records hide those of the cluster that serves.
+        // A node that a recovery of the directory has declared lost must not begin a timeline. Otherwise: 1. the lost nodes start
+        // again; 2. they elect a leader of their old directory; 3. its records hide those of the recovered cluster.
         let node = self.node.about.node.get();
         if stored.is_some_and(|it| is_left_out(node, &self.own_records(), it))
             && trigger != Trigger::RequestForBase
@@ -302,7 +314,7 @@ impl Shipper {
     }
 
     /// Whether this node leads the directory with a quorum, and its copy has all records of the log.
-    async fn confirm_records(&self) -> bool {
+    async fn confirm_leadership(&self) -> bool {
         let (node, records) = (&self.node, self.node.gate.backend().records());
         let Some(group) = records.directory().filter(|_| self.leads_directory()) else {
             return false;
@@ -328,10 +340,11 @@ impl Shipper {
     }
 
     /// Whether the current directory counts this node's replica as a member of its group.
-    /// A directory that is older than the one in the bucket does not count.
+    /// The result is false if this node's directory has an older generation than the one in the bucket.
     pub(super) fn is_confirmed_member(&self, group: GroupId) -> bool {
         let records = self.node.gate.backend().records();
         let stored = self.records.newest().map(|it| it.in_directory().0.0);
+        // A replica is sealed if its group is deleted, or a quorum recovery has left it out.
         records.current_leader().is_some()
             && stored <= records.cluster().map(|own| own.generation)
             && !records.is_sealed(group, self.node.about.node)

@@ -60,9 +60,10 @@ fn level(name: &str) -> Option<LevelFilter> {
     }
 }
 
-/// Translates the value of `--log-level` to the syntax of [`EnvFilter`], and rejects a value that matches no target.
+/// Translates the value of `--log-level` to the syntax of [`EnvFilter`]. Rejects a value that has neither a level nor a known
+/// target.
 ///
-/// That filter treats an unknown word as the only target to log, so a misspelt level would turn the log off.
+/// [`EnvFilter`] treats an unknown word as the only target to log, so a misspelt level would turn the log off.
 fn directives(text: &str) -> Result<String, String> {
     let unknown_level_error =
         |word: &str| format!("`{word}` is no level: write error, warn, info, debug, trace or off");
@@ -76,6 +77,7 @@ fn directives(text: &str) -> Result<String, String> {
         .map(str::trim)
         .filter(|word| !word.is_empty())
     {
+        // A word is a level, a span filter, a target, or `target=level`. It is effective if it can match a message.
         let (directive, is_effective) = match (level(word), word.split_once('=')) {
             (Some(level), _) => (level.to_string(), true),
             _ if word.contains('[') => (word.to_owned(), true), // a filter on spans

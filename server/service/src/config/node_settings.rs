@@ -1,4 +1,4 @@
-//! The settings with which a node starts. `tuning.rs` makes them from the public types.
+//! The settings with which a node starts. `tuning.rs` builds them from the public configuration types.
 
 use std::time::Duration;
 
@@ -16,18 +16,19 @@ const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 /// All settings of a node at its start. A reload changes the running parts, and not this value.
 #[derive(Debug)]
 pub(crate) struct NodeSettings {
-    /// Ports, files, roles, quotas and Raft. The start sets its `node` from `identity`.
+    /// Ports, files, roles, quotas and Raft. Its field `node` is set from `identity` at startup.
     pub config: Config,
     pub identity: Identity,
-    /// The node's failure domain; empty: none was given.
+    /// The node's failure domain, or empty if none was given.
     pub zone: String,
     /// The Raft addresses of the nodes through which this node joins the cluster.
     pub join: Vec<PeerAddress>,
     /// A host name that resolves to further nodes to join through.
     pub join_any: Option<PeerAddress>,
-    /// Whether a node with `--seat` and an empty disk waits for its id, or for a request to create the cluster.
+    /// Whether a node with an [`Identity::Seat`] and an empty disk waits until it gets an id, or is told to create the cluster.
     pub waits_for_cluster: bool,
 
+    /// Whether the node hosts many groups, or runs as an etcd member with one group.
     pub mode: Mode,
     /// The group of a request that selects none. `None`: such a request is refused.
     pub default_group: Option<GroupRef>,
@@ -36,7 +37,7 @@ pub(crate) struct NodeSettings {
 
     /// The memory budget, in bytes. `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
-    /// The budget flags that the operator has set explicitly, even to the default value.
+    /// The names of the memory flags that the operator has set explicitly, even to the default value.
     pub given_budgets: Vec<&'static str>,
     /// The maximum number of open streams. `None`: it is derived from the memory.
     pub max_streams: Option<usize>,
@@ -44,7 +45,7 @@ pub(crate) struct NodeSettings {
     pub max_request_bytes: usize,
 
     pub watch_progress_interval: Duration,
-    /// The time between two scrubs of the store. Zero disables scrubbing.
+    /// The time between two scrubs, which check the store's files for damage. Zero disables scrubbing.
     pub scrub_interval: Duration,
     pub backup: Option<BackupSettings>,
 }
@@ -54,7 +55,8 @@ pub(crate) struct NodeSettings {
 pub(crate) enum Identity {
     /// The operator has chosen the id.
     Node(NodeId),
-    /// The node has a seat: a fixed number, under which each new disk gets a new id. This is the seat's first id.
+    /// The operator has chosen a fixed slot number (`--seat`), and each new disk in that slot gets a new node id. The value is the
+    /// id of the slot's first disk.
     Seat(NodeId),
 }
 

@@ -52,6 +52,7 @@ const FIRST_ENTRY: Index = Index(1);
 /// The [`Backend`] that serves the groups of a [`Host`].
 pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
+    /// Each replica's leader, term and members, as the engine's events have reported them.
     events: Arc<EventHub>,
     /// This node's identity and addresses.
     node_info: NodeInfo,
@@ -66,11 +67,13 @@ pub struct HostBackend {
     ports: Ports,
     /// This node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
     records: Arc<LocalRecords>,
-    /// The health state machine. Its conclusions are called verdicts.
+    /// Decides on the health of this node and its peers. `verdicts()` returns its current decisions.
     monitor: Monitor,
     /// The record of slow and failed calls, for the health checks.
     pub(crate) attempts: Attempts,
+    /// The log's disk usage. A probe runs its query on a blocking thread, and caches the result.
     pub(super) log_space: Probe<Arc<LogSpace>>,
+    /// The total and the free bytes of the data directory's file system.
     pub(super) disk_space: Probe<Option<(u64, u64)>>,
 }
 
@@ -133,6 +136,7 @@ impl HostBackend {
             ..self.monitor.settings
         });
         self.ports.offset = settings.group_port_offset;
+        // Completes the entry that this node advertises to its peers.
         self.address_book.describe(settings);
         self
     }
@@ -183,6 +187,7 @@ impl Backend for HostBackend {
         if self.host.machine().lacks_room_for(group) || self.verdicts().declined.contains(&group) {
             return Err(BackendError::DiskFull);
         }
+        // The store is "stopped" if its last write failed for lack of disk space.
         if self.host.machine().is_stopped() {
             return Err(BackendError::Unavailable(StoreError::Stopped.to_string()));
         }
@@ -211,6 +216,7 @@ impl Backend for HostBackend {
         }
         match self.events.standing(group) {
             Standing::Absent => Err(self.refine_unknown_group(BackendError::UnknownGroup(group))),
+            // A witness votes but stores no data. `data_elsewhere` returns the members that the client should ask instead.
             Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
                 Some(members) => read_error(ReadError::Witness(members)),
                 None if self.events.is_in_conflict(group) => {
@@ -229,6 +235,7 @@ impl Backend for HostBackend {
         }
     }
 
+    /// Fails if the replica does not receive the group's new writes, so that its watches must move to another node.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_streams(group)
     }
@@ -237,7 +244,8 @@ impl Backend for HostBackend {
         self.events.standing(group) == Standing::Current
     }
 
-    /// Waits until the replica has applied a read index, with the timeout of a read.
+    /// Waits until the replica has applied a read index since it started or was rebuilt, with the timeout of a read. Until then the
+    /// replica is still replaying its log.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
         while let Some(replay) = self.events.replay(group) {
             Box::pin(self.end_replay(group, replay)).await?;
@@ -271,6 +279,7 @@ impl Backend for HostBackend {
     }
 
     fn empty_log(&self, group: GroupId) {
+        // The second argument is the number of entries to keep.
         self.host.shorten_log(group, 0);
     }
 
@@ -295,8 +304,9 @@ impl Backend for HostBackend {
         }
     }
 
-    /// A group that was created ("founded") with a command format below 2 uses the cluster's id.
-    /// A newer group derives its own id, which therefore never changes and needs no storage.
+    /// Returns the cluster id for a group's response headers. A group that was created with a command format (the version of its
+    /// entries' encoding) below 2 uses the cluster's id. A newer group derives its own id, which never changes and needs no
+    /// storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.node_info.cluster_id;
         if self
@@ -330,6 +340,7 @@ impl Backend for HostBackend {
         self.host.machine().lacks_room_to_grow()
     }
 
+    /// Whether each quorum of the group includes a voter whose disk is full.
     fn quorum_lacks_room(&self, group: GroupId) -> bool {
         let replica = || Some((self.events.configuration(group)?, self.events.leader(group)));
         self.verdicts().needs_full_voter(group, replica)
@@ -362,6 +373,7 @@ impl Backend for HostBackend {
         self.events.led()
     }
 
+    /// Counts the voters, and the reachable members with data, for a comparison of the replicas' states.
     fn attendance(&self, group: GroupId) -> Option<Attendance> {
         let membership = self.events.membership(group)?;
         let connected_peers = self.events.connected();

@@ -18,7 +18,7 @@ use super::backend::Backend;
 use super::records::now;
 use crate::error::BackendError;
 
-/// The time between two checks ("looks") of the groups that have waiting clients.
+/// The time between two checks of the groups that have waiting clients.
 pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often in a [`LOOK_PERIOD`] the task checks whether the whole node has become unhealthy.
@@ -85,6 +85,7 @@ impl OutageMonitor {
             let Some(backend) = backend.upgrade() else {
                 return;
             };
+            // The groups are checked once a period, or at once if the node has just become unhealthy (`is_evicting`).
             if !backend.is_evicting() && check < NODE_CHECKS_PER_PERIOD {
                 continue;
             }
@@ -97,6 +98,7 @@ impl OutageMonitor {
                 let is_out_of_service =
                     backend.check_news(group).is_err() || !backend.has_leader(group);
                 alarm.record_name(backend.machine().name(group));
+                // `must_notify` stays set after an outage, so that the streams are woken once more when the group is back.
                 if std::mem::replace(&mut alarm.must_notify, is_out_of_service) || is_out_of_service
                 {
                     signal.notify_waiters();
@@ -111,7 +113,7 @@ impl OutageMonitor {
     }
 }
 
-/// The outage of a group, as one stream has seen it.
+/// Measures how long a group has been out of service, for one stream.
 #[derive(Debug, Default)]
 pub struct Outage(OutageTimer);
 

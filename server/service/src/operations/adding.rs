@@ -1,4 +1,7 @@
-//! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` takes the same steps from outside.
+//! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` takes the same steps as a client.
+//!
+//! A running node is told to join: it catches up as a learner, and then gets the requested role. A node that has not started yet
+//! is *invited*: the group lists it as a learner until it starts.
 
 use std::time::Duration;
 
@@ -25,15 +28,15 @@ impl Operations {
     /// Makes the node at this address join a group. Returns when the node is a member. If the group has much data, the node gets
     /// its role only later.
     ///
-    /// The address is that of the node's API, or its Raft address if another local group has the node as a member.
-    /// If no node there accepts the command, the address is added as a learner that has yet to start ([`Invitation`]).
+    /// `address` is that of the node's API. It may also be the Raft address, if the node is a member of another local group.
+    /// If no node at that address accepts the command to join, the address is invited instead ([`Invitation`]).
     pub async fn add(
         &self,
         group: GroupId,
         address: &PeerAddress,
         role: Role,
     ) -> Result<NodeId, Status> {
-        let Some(new) = self.meet(address, role).await else {
+        let Some(new) = self.connect_to_node(address, role).await else {
             return self.invite(group, address, role).await;
         };
         let node = convert::node_id(new.member.node_id)?;
@@ -42,6 +45,7 @@ impl Operations {
             return Err(url_exists());
         }
         let mut joining = tokio::spawn(join(new, group, convert::member_configs(&membership)));
+        // The closure is empty because there is no request to repeat: `request_until` only polls the group's status.
         let membership_wait =
             self.request_until(group, || {}, |s| s.membership.members.contains_key(&node));
         let membership_and_role_wait = async {
@@ -62,9 +66,11 @@ impl Operations {
         Ok(node)
     }
 
-    /// Connects to the running node at an address, if it accepts this node's commands.
-    /// A node with certificates or tokens does not.
-    async fn meet(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
+    /// Connects to the running node at an address, and asks for its id. Returns `None` if that fails.
+    ///
+    /// The connection has no credentials. It is therefore not attempted if this node uses TLS or access rules, or runs as an etcd
+    /// member.
+    async fn connect_to_node(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
         let (about, gate) = (&self.node.about, &self.node.gate);
         if about.has_tls || gate.backend().access().is_some() || gate.mode().member().is_some() {
             return None;
@@ -95,6 +101,7 @@ impl Operations {
         } else {
             Invitation::Voter
         };
+        // `draw` picks the random node id.
         let node = convert::node_id(invitation.draw())?;
         if self.group(group).await?.membership.members.len() >= MAX_MEMBERS {
             return Err(Status::failed_precondition(format!(
@@ -118,7 +125,7 @@ impl Operations {
     }
 }
 
-/// Whether a member was added before its start, and its node has never run.
+/// Whether a member was invited, and its node has never run. The membership has an incarnation only for a node that has run.
 pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     Invitation::of(node.get()).is_some() && !membership.incarnations.contains_key(&node)
 }

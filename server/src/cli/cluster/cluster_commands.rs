@@ -1,7 +1,7 @@
-//! Runs the subcommands that create or configure the cluster's directory (its metadata group), and that enrol (register) nodes in
-//! it.
+//! Runs `cluster init`, `adopt`, `set`, `pause`, `resume` and `confirm`.
 //!
-//! They are `cluster init`, `adopt`, `set`, `pause`, `resume` and `confirm`.
+//! These subcommands create or configure the *directory*, the Raft group that holds the cluster's metadata. `init` and `adopt` also
+//! *enrol* nodes: they register running nodes and their groups in the directory. The directory's *planner* moves replicas.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,12 +17,13 @@ use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 const NO_DOWNGRADE_NOTE: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
-/// The default timeout of `--waiting-seat`. The other nodes may still be starting, and their names may not resolve yet.
+/// How long `init` waits for a local node (`--waiting-seat`) by default. The other nodes may still be starting, and their names may
+/// not resolve yet.
 const WAITING_SEAT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the directory through the endpoints, or through a local node if `waiting_node_dir` is given.
+/// Creates the cluster's directory through the endpoints, or through a local node if `waiting_node_dir` is given.
 ///
-/// `waiting_node_dir` is the data directory of a node that was started with `serve --wait-for-cluster`.
+/// `waiting_node_dir` is the data folder of a node that was started with `serve --wait-for-cluster`.
 pub(super) async fn init(
     request: InitRequest,
     waiting_node_dir: Option<&Path>,
@@ -30,7 +31,7 @@ pub(super) async fn init(
 ) -> Result<(), Failure> {
     print_note(NO_DOWNGRADE_NOTE);
     let adoption = match waiting_node_dir {
-        // Writes the request as a file into the data directory, and waits until the node has executed it.
+        // Writes the request as a file into the data folder, and waits until the node has executed it.
         Some(dir) => founding_order::order(
             dir,
             &request,
@@ -50,6 +51,7 @@ pub(super) async fn init(
     print_adoption("cluster init", request.is_dry_run, &adoption, connection)
 }
 
+/// Enrols further running nodes, with their groups, in an existing directory.
 pub(super) async fn adopt(
     request: AdoptRequest,
     connection: &ConnectionArgs,

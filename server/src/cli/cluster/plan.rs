@@ -89,6 +89,7 @@ fn plan_text(plan: &PlanResponse) -> String {
             .map(|replica_move| row(replica_move, "planned".to_owned())),
     );
     rows.add_rows(blocked.iter().map(blocked_row));
+    // Renders the table for the terminal's width, and hides the column `size` if necessary.
     let rows = fitted(rows, &["size"]);
     format!(
         "{rows}\n{} under way, {} planned, {} blocked.",

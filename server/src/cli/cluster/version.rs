@@ -71,5 +71,6 @@ fn print_versions(
         }
         _ => "The versions are mixed. Each group uses the features that all its members have.",
     };
+    // `fitted` renders the table for the terminal's width. The empty list means that it may hide no column.
     print_message(&format!("{}\n{summary}", fitted(rows, &[])))
 }

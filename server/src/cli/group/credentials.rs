@@ -154,6 +154,7 @@ impl CredentialsArgs {
     }
 }
 
+/// Issues or revokes credentials as the flags request, and prints the result.
 pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     let urls = args.urls()?;
     let request = Request {
@@ -166,8 +167,8 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         on_warnings: print_warnings,
     };
     let (mut files, mut text) = (Vec::new(), Vec::new());
-    // `Request::run` calls `stage` before it changes the cluster, and `publish` afterwards. `Failure::loud` makes a closed pipe a
-    // failure, because the credentials were not delivered.
+    // `Request::run` calls `stage` to prepare the output before it changes the cluster. It calls `publish` afterwards, to deliver
+    // that output. `Failure::loud` reports a closed pipe as a failure, because the credentials were then not delivered.
     let publish = |staged: Staged, group: &GroupRecord, generation| {
         let (title, usage) = (group_title(group), staged.usage());
         text.push(format!(
@@ -204,7 +205,8 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     print_either(args.connection.json, &json, &text.join("\n"))
 }
 
-/// Warns if the nodes may not check client certificates, or if nothing would compact the history of a group for Kamaji.
+/// Warns about two likely mistakes: nodes that do not check client certificates, and a Kamaji group whose history is never
+/// compacted. Kamaji is an operator that hosts Kubernetes control planes.
 fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
     if args.connection.cert.is_none() {
         print_note(

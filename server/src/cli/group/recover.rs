@@ -19,8 +19,9 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
         return print_message(&plan_text(plan));
     };
     let response = recovery.execute(confirm).await?;
-    // `plan.best` is the index of the survivor with the most complete log, which becomes the leader. A node that is enrolled in the
-    // cluster's directory exports a removed replica to its folder `outcasts`.
+    // `plan.best` is the index of the survivor with the most complete log, which becomes the leader. Each survivor is a pair of a
+    // node id and a status. "Enrolled" means registered in the cluster's metadata. Such a node saves a removed replica in
+    // `outcasts`.
     let text = format!(
         "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
          were lost before any of them is started again: {}\nRecover their other groups first\n\

@@ -1,7 +1,7 @@
 //! Runs `group import --replace`, which replaces an existing group with a new one that has the state of a snapshot.
 //!
-//! The new group takes over the tenant of the old one: its name, credentials and settings. The directory (the cluster's metadata
-//! group) records this takeover.
+//! The new group takes over the name, credentials and settings of the old one, so its user (the tenant) changes nothing. The
+//! directory (the cluster's metadata group) records this takeover.
 
 use clap::Args;
 use multiraft_server_client::GroupRef;
@@ -51,7 +51,7 @@ pub(super) async fn replace(
         target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
-    // The last argument is a further revision that the new group must exceed. There is none here.
+    // The last argument is an additional lower bound for the new group's revision. 0 means that there is none.
     let options = takeover.options(&directory, bump_revision, 0).await?;
     let importer = Importer::at(directory.client().clone()).await?;
     let upload_snapshot = |id| upload(&importer, id, options, &args, &source);

@@ -1,7 +1,7 @@
 //! Converts a store back to the format of release 0.1.1, for a downgrade.
 //!
-//! A *head* is the row of a change without its long value, which has a row of its own. The *summary* is the row with a group's
-//! applied index, revisions, checksums and totals.
+//! The current format has one LSM tree for each group. The old format has one database for all groups. That database is built in a
+//! temporary directory, and then moved into place.
 
 use std::path::Path;
 use std::{fs, io};
@@ -34,14 +34,16 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
         }
     }
     let store = Store::open_trees(dir, CACHE_BYTES)?;
-    let work = dir.join(DOWNGRADE_DIR);
-    let copied = copy_all(&store, &work).and_then(|count| {
+    let work_dir = dir.join(DOWNGRADE_DIR);
+    let copied = copy_all(&store, &work_dir).and_then(|count| {
+        // Clears away any earlier database of the old format.
         remove_files(dir)?;
-        move_files(&work, dir)?;
-        fs::rename(work.join(format::FILE), dir.join(format::FILE))?;
+        move_files(&work_dir, dir)?;
+        // This rename of the format marker commits the downgrade.
+        fs::rename(work_dir.join(format::FILE), dir.join(format::FILE))?;
         sync_dir(dir)?;
         // The trees are moved before they are deleted, so that a crash leaves no partly deleted tree under its real name.
-        fs::rename(dir.join(GROUPS), work.join(GROUPS))?;
+        fs::rename(dir.join(GROUPS), work_dir.join(GROUPS))?;
         sync_dir(dir)?;
         Ok(Some(count))
     });
@@ -49,9 +51,9 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     copied
 }
 
-/// Copies all groups into a new database of the old format in `work`. Returns the number of groups.
-fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
-    let legacy = Legacy::open(work)?;
+/// Copies all groups into a new database of the old format in `work_dir`. Returns the number of groups.
+fn copy_all(store: &Store, work_dir: &Path) -> Result<usize, StoreError> {
+    let legacy = Legacy::open(work_dir)?;
     let groups = store.groups();
     let mut states = legacy.groups.start_ingestion()?;
     let mut revisions = legacy.revisions.start_ingestion()?;
@@ -59,11 +61,13 @@ fn copy_all(store: &Store, work: &Path) -> Result<usize, StoreError> {
     let mut settings = legacy.settings.start_ingestion()?;
     for &group in &groups {
         let view = store.view(group)?;
+        // The summary row has the group's applied index and revisions. `EMPTIED` is the old format's marker for a group without it.
         let state = view.summary()?.map(|summary| summary.state.encode());
         states.write(row_key(group, &[]), state.unwrap_or(vec![EMPTIED]))?;
         for row in view.heads(Revision::default()) {
             let (revision, head) = row?;
             let key = row_key(group, &revision_key(revision));
+            // A head is the row of a change without its long value. Both formats store such a value in a row of its own.
             if is_head(&head) {
                 let change = view.complete(revision, head.clone())?;
                 let (_, value) = split_change(change.row()).ok_or_else(|| damaged(group))?;

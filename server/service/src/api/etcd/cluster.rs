@@ -1,8 +1,9 @@
 //! `etcdserverpb.Cluster`: lists and changes the members of a group.
 //!
-//! A node runs either as an etcd member, which serves one group (`mode().member()` is set), or as a host of many groups. An
-//! unstarted member is one that was added and has never run. It is a learner until it starts, and its node id encodes the role
-//! that it was added with ([`Invitation`]).
+//! A node runs either as an etcd member, which serves one group (`mode().member()` is set), or as a host of many groups.
+//!
+//! An *unstarted* member has been added but has never run. It is a learner until it starts. Its node id encodes the role that it
+//! will then get ([`Invitation`]).
 
 mod reach;
 
@@ -43,7 +44,7 @@ const NOT_IN_SYNC: &str =
 
 /// etcd's `Cluster` service.
 pub struct ClusterService<B> {
-    /// The path to each group's log and state, which also checks the caller's permissions.
+    /// The handle that checks a caller's permissions, and gives access to each group's log and state.
     pub(crate) gate: Gate<B>,
     pub(crate) operations: Arc<Operations>,
 }
@@ -86,6 +87,7 @@ impl<B: Backend> ClusterService<B> {
         if self.gate.mode().sole_group().is_some() {
             return Ok(GroupSelection::Explicit);
         }
+        // `in_host` returns the group that a host name of the form `GROUP.DOMAIN` selects. `routes.own` is this node's host name.
         let routes = self.gate.backend().routes();
         if let Some(authority) = authority
             && routes.in_host(authority)?.is_some()
@@ -110,6 +112,7 @@ impl<B: Backend> ClusterService<B> {
     /// Returns the members in etcd's form. A witness votes but stores no data, and serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
         let own_id = self.operations.node.about.node;
+        // A peer's entry has the name and the addresses that the peer advertises.
         let peers = self.operations.node.gate.backend().peer_entries();
         let has_tls = self.operations.node.about.has_tls;
         let scheme = if has_tls { "https" } else { "http" };
@@ -126,6 +129,7 @@ impl<B: Backend> ClusterService<B> {
         let members = membership.members.iter();
         let member = |(&node, member): (&NodeId, &membership::Member)| {
             let is_unstarted = is_unstarted(membership, node);
+            // An etcd member has a configured name and URLs. For a host of many groups, both are derived.
             let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
@@ -162,6 +166,7 @@ impl<B: Backend> ClusterService<B> {
             }
             _ => peer.map_or(&[][..], |peer| &peer.peer_urls),
         };
+        // The stored address has no scheme, so it is compared both without and with TLS.
         if [false, true]
             .iter()
             .any(|has_tls| advertised.contains(&socket::url(stored, *has_tls)))
@@ -243,7 +248,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Refuses at once the promotions that etcd refuses. etcd's clients retry until a learner has caught up.
+    /// Fails with etcd's error if the member is a voter or is unstarted. etcd's clients retry until a learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
@@ -261,7 +266,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     /// Converts etcd's member id to a node id. Fails if the group has no such member.
-    fn member(&self, group: GroupId, id: u64) -> Result<NodeId, Status> {
+    fn member_node_id(&self, group: GroupId, id: u64) -> Result<NodeId, Status> {
         let membership = self.membership(group)?;
         let node = u32::try_from(id).ok().and_then(NodeId::new);
         let node = node.filter(|node| membership.members.contains_key(node));
@@ -298,6 +303,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let added = u64::from(self.operations.add(group, &address, role).await?.get());
         let members = self.members(&self.membership(group)?, &origin);
         let member = members.iter().find(|member| member.id == added).cloned();
+        // A membership change has no revision, so the header carries 0.
         let header = self.gate.header(group, 0);
         Ok(Response::new(MemberAddResponse {
             header,
@@ -312,7 +318,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
     ) -> Reply<MemberRemoveResponse> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        let member = self.member(group, request.into_inner().id)?;
+        let member = self.member_node_id(group, request.into_inner().id)?;
+        // The last voter cannot be removed.
         if self
             .gate
             .backend()
@@ -337,7 +344,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
-        let member = self.member(group, request.id)?;
+        let member = self.member_node_id(group, request.id)?;
         let address = self.parse_unused_peer_urls(group, &request.peer_ur_ls, Some(member))?;
         self.operations.relocate(group, member, address).await?;
         let members = self.members(&self.membership(group)?, &origin);
@@ -349,6 +356,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit_without_quorum(&request).await?;
         if request.into_inner().linearizable {
+            // Waits until the read is linearizable. The flag would request a serializable read.
             self.gate.barrier(group, false).await?;
         }
         Ok(Response::new(MemberListResponse {
@@ -363,7 +371,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
     ) -> Reply<MemberPromoteResponse> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        let member = self.member(group, request.into_inner().id)?;
+        let member = self.member_node_id(group, request.into_inner().id)?;
         self.check_promotable(group, member)?;
         self.operations
             .promote(group, member, OnRefusal::Fail(NOT_IN_SYNC))

@@ -1,13 +1,12 @@
 //! `etcdserverpb.Lease`: leases, whose keys are deleted when the owner stops renewing them.
 //!
 //! Only the leader measures a lease's age, so the TTL in a response must not promise more than the leader will grant:
-//! - `TimeToLive` returns the leader's figure, rounded down. A follower asks the leader, which adds about 5 ms for a
-//!   sequential client.
+//! - `TimeToLive` returns the remaining time by the leader's clock, rounded down. A follower asks the leader, which adds about
+//!   5 ms for a sequential client.
 //! - A renewal returns the full TTL if it completes within 0.4 s. The time beyond that is rounded up to whole seconds, and
 //!   subtracted from the TTL. If no time is left, the node renews the lease again.
 //!
-//! The [`Gate`] is the path to a group's log and state. Its `barrier` waits until a read is linearizable, and `sign_for` fills in
-//! a response header. A [`Binding`] ties a stream to the name by which its client chose the group.
+//! Requests reach a group's log and state through the [`Gate`]. Its `enter` returns the request's group and credentials.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -92,6 +91,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
+        // A binding ties the stream to the name by which its client chose the group. It breaks if the group loses that name.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
         let caller = Arc::new((binding.gate.clone(), credentials));
@@ -118,6 +118,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let gate = self.gate.clone();
         tokio::spawn(async move {
+            // Reserves memory for a pending renewal.
             let reserve = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
                 () = keep_alive(requests, responses.clone(), reserve, renew) => {}
@@ -136,9 +137,11 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Reply<LeaseTimeToLiveResponse> {
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        // Waits until the read is linearizable. The flag would request a serializable read.
         let read_index = gate.barrier(group, false).await?;
         // Listing the keys needs the permission to read them. The TTL alone needs only a known user.
         let permission = if keys { Need::Lease(id) } else { Need::Known };
+        // The result counts against the group's memory budget for responses, until `reservation` is dropped.
         let lease = self.gate.read_counted(
             group,
             &credentials,
@@ -161,6 +164,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             response.granted_ttl = lease.ttl;
             response.keys = lease.keys;
         }
+        // `sign_for` fills in the response header.
         self.gate.sign_for(group, &mut response.header);
         Ok(counted(response, reservation))
     }
@@ -181,6 +185,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
         };
         self.gate.sign_for(group, &mut response.header);
+        // The reply counts against the group's memory budget for responses until the client has read it.
         self.gate.answers().reply(group, response)
     }
 }

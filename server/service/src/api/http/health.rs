@@ -1,8 +1,8 @@
 //! The HTTP pages that etcd's tools expect beside the gRPC services: `/version`, `/health`, `/livez` (also as `/healthz`),
 //! `/readyz` and `/metrics`.
 //!
-//! The [`Gate`] is the path to a group's log and state. Its `meant_by` returns the group that a health check selects. A node runs
-//! either as a host of many groups, or as an etcd member with one group (`mode().member()` is set).
+//! A node runs either as a host of many groups, or as an etcd member with one group (`mode().member()` is set). A request can
+//! select a group, which the pages reach through the [`Gate`].
 
 pub(super) mod checks;
 
@@ -94,9 +94,11 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Returns the group whose metrics a request gets, or `None` for the node's page, and whether it may see the node's series.
+/// Decides which metrics a request gets. Returns the group, or `None` for the node's page, and whether a group's page includes the
+/// node's series.
 ///
-/// A client without a role gets the page of a group whose keys it may access. It must be identified, or select the group.
+/// The node's series need the role `Read`. A client without that role gets only the page of a group whose keys it may access. Such
+/// a client must either be authenticated or select the group.
 fn metrics_scope<B: Backend>(
     gate: &Gate<B>,
     request: &Request,
@@ -111,10 +113,12 @@ fn metrics_scope<B: Backend>(
         // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
+        // `meant_by` returns the selected group, or the default one.
         Ok(()) => Ok((
             Some(gate.meant_by(&metadata, extensions)?),
             includes_node_series,
         )),
+        // `resolve` also checks that the client may access the group. Its callback for a refusal is not needed here.
         Err(_) => Ok((
             Some(gate.resolve(&metadata, extensions, || {})?.group),
             false,
@@ -168,8 +172,8 @@ pub(super) async fn group_health<B: Backend>(
     as_json(health)
 }
 
-/// Checks the quorum with a linearizable read. An etcd member fails at once without a leader. Any other group may just be
-/// quiesced, and the read wakes it.
+/// Checks the quorum with a linearizable read. An etcd member fails at once without a leader. A host of many groups always tries
+/// the read, because an idle group may only be quiesced (sending no heartbeats), and the read wakes it.
 async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), Status> {
     check_not_stuck(gate)?;
     if gate.mode().member().is_some() && !gate.backend().has_leader(group) {
@@ -236,9 +240,10 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 
 /// Returns the health of the node itself, which is what a load balancer asks for.
 ///
-/// Returns `None` if the request selects a group, if a default group exists, or if the node is not enrolled in a directory.
+/// Returns `None` if the check should apply to a group instead: the request selects one, a default group exists, or the node is not
+/// registered in a directory (the group that holds the cluster's metadata).
 fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
-    // The local copy of the records of the directory, which holds the cluster's metadata.
+    // The catalog is this node's copy of the cluster's metadata.
     let catalog = gate.backend().records().read();
     let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
     let default = gate

@@ -1,8 +1,11 @@
 //! A session serves one watch stream: it handles the client's requests, and sends the events of all its watchers.
 //!
-//! The group's [`Dispatcher`] matches changed keys against the watched ranges. Its position is the last revision that it has
-//! matched. A watcher either waits at the dispatcher, or is active: the session then reads the history for it. The state
-//! machine's methods that end in `_now` read only memory, and return `None` instead of waiting.
+//! The group's [`Dispatcher`] matches changed keys against the watched ranges. Its *position* is the last revision that it has
+//! matched. A watcher without pending events waits at the dispatcher, which wakes it after a match. The watcher is then *active*:
+//! the session reads the group's history for it, and sends the events.
+//!
+//! Two limits of the group apply. Its rate limit delays the session's work, in `pay`. Its response budget (`Gate::answers`) bounds
+//! the memory of responses that clients have not read yet.
 
 mod access;
 mod delivery;
@@ -38,7 +41,7 @@ use crate::groups::outage::Outage;
 
 /// The number of copies of a change that exist while it is encoded. A session that checked the budget for fewer would read the
 /// change repeatedly without being able to send it.
-const COPIES: usize = 2;
+const ENCODING_COPIES: usize = 2;
 /// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 /// The watch id of responses that concern no watcher, or all watchers.
@@ -49,26 +52,29 @@ struct Ended;
 
 /// The state of one watch stream.
 pub(super) struct Session<B> {
-    /// The path to the group's log and state.
+    /// The handle through which the session reads the group's state.
     gate: Gate<B>,
     group: GroupId,
     /// Ties the stream to the name by which its client chose the group. It breaks if the group is renamed or deleted.
     binding: Arc<Binding<B>>,
+    /// The client's credentials.
     from: Credentials,
     /// The time at which the stream was opened. The client's token is checked against this time.
     opened_at: SystemTime,
+    /// Whether any watcher was created while authentication was disabled.
     admitted: Admitted,
     /// Whether the client has asked for the stream to end when the group has no leader.
     needs_leader: bool,
     responses: mpsc::Sender<Result<EncodedResponse, Status>>,
     dispatcher: Arc<Dispatcher>,
     watchers: Watchers,
-    /// The first candidate for the next automatic watch id.
+    /// The id at which the search for an unused watch id starts.
     next_id: i64,
     /// The group's newest revision, as far as the session knows.
     newest: i64,
     /// The dispatcher's position at the last refresh. No later event is sent, so that all watchers reach this common revision.
     position: i64,
+    /// Receives each new position of the dispatcher.
     positions: watch::Receiver<i64>,
     /// The minimum revision for the progress notification that the client has requested, if one is pending.
     progress_request: Option<i64>,
@@ -80,6 +86,7 @@ pub(super) struct Session<B> {
     outage: Outage,
     /// The group's rate limit and watch statistics.
     tenant: Arc<Tenant>,
+    /// The cost of work that has not been charged to the rate limit yet.
     pending_cost: PendingCost,
 }
 
@@ -100,6 +107,7 @@ impl<B: Backend> Session<B> {
             gate,
             group,
             from,
+            // `agreed` returns the wall-clock time, checked against the clocks of the peers.
             opened_at: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
             admitted: Admitted::ByRules,
             needs_leader,
@@ -198,6 +206,8 @@ impl<B: Backend> Session<B> {
         self.update_newest().await?;
         let wanted_id = request.watch_id;
         let mut watcher = Watcher::new(&request, self.newest);
+        // The reservation is for the watcher's memory. Without it `accounting` stays `None`, and `check_watcher` refuses the
+        // watcher.
         let reservation = self
             .gate
             .tenants()
@@ -257,6 +267,7 @@ impl<B: Backend> Session<B> {
     /// Updates `newest` with the local replica's current revision.
     async fn update_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
+        // The state machine's methods that end in `_now` read only memory. `ask_on` uses a thread that may block on the disk.
         let newest = match self.gate.backend().machine().revision_now(group) {
             Some(newest) => Ok(newest),
             None => {
@@ -297,27 +308,27 @@ impl<B: Backend> Session<B> {
     async fn serve(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
-        let oldest = self
+        let most_behind = self
             .watchers
             .active(i64::MIN, position)
             .next()
             .map(|(_, watcher)| watcher.next);
-        if let Some(oldest) = oldest {
-            let newest = self
+        if let Some(most_behind) = most_behind {
+            let least_behind = self
                 .watchers
-                .active(oldest, position)
+                .active(most_behind, position)
                 .next_back()
-                .map_or(oldest, |(_, watcher)| watcher.next);
-            has_advanced = self.send_from(oldest).await?;
-            if newest != oldest && self.watchers.active(newest, newest).next().is_some() {
-                has_advanced |= self.send_from(newest).await?;
+                .map_or(most_behind, |(_, watcher)| watcher.next);
+            has_advanced = self.send_from(most_behind).await?;
+            if least_behind != most_behind && self.watchers.active(least_behind, least_behind).next().is_some() {
+                has_advanced |= self.send_from(least_behind).await?;
             }
         }
         let is_behind = self.watchers.active(i64::MIN, position).next().is_some();
         if !is_behind
             && self
                 .progress_request
-                .is_some_and(|progress_request| progress_request <= position)
+                .is_some_and(|revision| revision <= position)
         {
             self.respond_to_progress_request().await?;
         }
@@ -333,6 +344,7 @@ impl<B: Backend> Session<B> {
             .iter()
             .take_while(|(_, watcher)| is_synced(watcher))
             .count();
+        // `of_looking` is the cost of checking this number of watchers.
         self.pay(Cost::of_looking(synced)).await;
         if synced < self.watchers.len() {
             return Ok(());
@@ -349,7 +361,8 @@ impl<B: Backend> Session<B> {
             .active(from, from)
             .any(|(_, watcher)| watcher.needs_compaction_check);
         let machine = self.gate.backend().machine();
-        // `rest_now` also returns changes that were compacted, as long as they are still in memory.
+        // Both calls read only memory. `changes_now` fails if `from` is compacted. `rest_now` also returns compacted changes, so
+        // that a watcher that has begun to receive events can continue.
         let from_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
@@ -361,7 +374,7 @@ impl<B: Backend> Session<B> {
             && self
                 .gate
                 .answers()
-                .room_for(group, COPIES * CHUNK_BYTES)
+                .room_for(group, ENCODING_COPIES * CHUNK_BYTES)
                 .is_none()
         {
             return self.wait_for_budget().await;
@@ -418,7 +431,7 @@ impl<B: Backend> Session<B> {
                     return false;
                 }
                 bytes += size;
-                has_capacity = budget.room_for(group, COPIES * bytes).is_some();
+                has_capacity = budget.room_for(group, ENCODING_COPIES * bytes).is_some();
                 has_capacity
             };
             let read = machine.changes_where(
@@ -433,7 +446,8 @@ impl<B: Backend> Session<B> {
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
-    /// Evicts the unread streams, and sleeps while other clients read their responses and so free the budget.
+    /// Ends the streams whose clients have stopped reading, and sleeps while other clients read their responses and so free the
+    /// budget. Returns true, because the caller should then retry at once.
     async fn wait_for_budget(&self) -> Result<bool, Ended> {
         self.dispatcher.backlogs.evict_unread();
         tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
@@ -452,6 +466,7 @@ impl<B: Backend> Session<B> {
         needs_compaction_check: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
+        // If the read was the strict one for new watchers, the other watchers at this revision may still be served from memory.
         let affected = self
             .watchers
             .active(from, from)
@@ -475,6 +490,7 @@ impl<B: Backend> Session<B> {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),
         };
+        // `look` returns the error only when the stream must end, such as after a long outage.
         match self.outage.look(leader_check) {
             Ok(()) => Ok(()),
             Err(error) => self.end(error.into()).await,

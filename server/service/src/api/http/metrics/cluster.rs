@@ -1,9 +1,9 @@
-//! The metrics of a node that is enrolled in the cluster's directory, and those of the directory's leader.
+//! Exports the metrics of the directory, the Raft group that holds the cluster's metadata.
+//!
+//! Each node that is registered ("enrolled") in the directory reports how current its copy of the metadata is. The directory's
+//! leader also reports on all nodes, groups and replica moves. It takes these figures from its status report, a [`SurveyResponse`].
 //!
 //! The number of series does not depend on the cluster's size.
-//!
-//! The directory is the Raft group that holds the cluster's metadata. Its leader moves replicas between nodes. A survey is that
-//! leader's report of the cluster's status. A node's [`Wish`] is the state that the operator has requested for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +46,7 @@ impl ClusterMetrics {
             self.operations.shipper.as_deref(),
             registry.sub_registry_with_prefix("backup"),
         );
+        // The catalog is this node's copy of the metadata. It has a cluster record once the node is enrolled.
         let Some(cluster) = node.gate.backend().catalog().cluster().copied() else {
             return registry;
         };
@@ -54,6 +55,7 @@ impl ClusterMetrics {
             "The revision of this node's copy of the directory",
             gauge(cluster.revision),
         );
+        // The agent is the part of this node that talks to the directory's leader.
         let age = self.operations.agent.contact_age();
         registry.register(
             "directory_contact_age_seconds",
@@ -71,6 +73,8 @@ impl ClusterMetrics {
 }
 
 /// Registers the series that only the directory's leader has.
+///
+/// The planner chooses the replica moves. A cell is a set of nodes that share groups.
 fn register_leader_series(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
     let is_paused = survey.cluster.is_some_and(|cluster| cluster.is_paused);
     for (name, help, value) in [
@@ -99,11 +103,11 @@ fn register_leader_series(registry: &mut Registry, survey: &SurveyResponse, stal
     ] {
         registry.register(name, help, gauge(value));
     }
-    registry.register("nodes", "Enrolled nodes", nodes(survey));
+    registry.register("nodes", "Enrolled nodes", node_counts(survey));
     registry.register(
         "blocked_groups",
         "Groups that need a move and get none, by the reason for the move",
-        blocked(survey),
+        blocked_group_counts(survey),
     );
 }
 
@@ -115,8 +119,9 @@ fn variants<E: TryFrom<i32>>() -> impl Iterator<Item = E> {
     (0..).map_while(|number| E::try_from(number).ok())
 }
 
-/// Counts the nodes by health and requested state. Each combination gets a series, even if its count is zero.
-fn nodes(survey: &SurveyResponse) -> Counts<2> {
+/// Counts the nodes by health and by the state that the operator has requested ([`Wish`]). Each combination gets a series, even if
+/// its count is zero.
+fn node_counts(survey: &SurveyResponse) -> Counts<2> {
     let counts = Counts::default();
     let add = |health: Health, wish: Wish, count| {
         let labels = [
@@ -143,8 +148,9 @@ fn nodes(survey: &SurveyResponse) -> Counts<2> {
     counts
 }
 
-/// Counts the blocked groups by reason. A survey lists at most a thousand of them, and the others count as `unlisted`.
-fn blocked(survey: &SurveyResponse) -> Counts<1> {
+/// Counts the groups that need a move and cannot get one, by the reason for the move. A survey lists at most a thousand of them,
+/// and the others count as `unlisted`.
+fn blocked_group_counts(survey: &SurveyResponse) -> Counts<1> {
     let counts = Counts::default();
     let add = |reason: &str, count| {
         counts
@@ -160,7 +166,7 @@ fn blocked(survey: &SurveyResponse) -> Counts<1> {
     counts
 }
 
-/// The current replica move of each group and its percentage, with the time at which that pair was first seen.
+/// Detects stalled replica moves. Maps each group id to `((move, percent done), time at which that pair was first seen)`.
 #[derive(Default)]
 struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
 
@@ -189,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_ends_with_progress_and_with_its_move() {
+    fn stall_time_resets_when_a_move_advances_or_ends() {
         let (mut progress, start) = (Progress::default(), Instant::now());
         for (second, percents, want) in [
             (0, &[10, 10][..], 0),

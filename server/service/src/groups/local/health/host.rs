@@ -1,4 +1,5 @@
-//! The health checks and actions that need only the engine's host: its disk, its leaderships, and the gRPC health service.
+//! Connects the node's health checks to the engine's host. It observes the disk, publishes the node's condition, and moves
+//! leaderships away from an unhealthy node.
 
 use std::sync::Arc;
 
@@ -35,6 +36,7 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() 
         Pace::Normal
     };
     Disk {
+        // The host is "fenced" once its log or its state machine has failed.
         has_failed: host.metrics().fenced.get() != 0,
         free_space,
         pace,
@@ -45,6 +47,7 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() 
 pub(crate) struct HostDriver {
     host: Arc<Host<KvMachine>>,
     service: HealthReporter,
+    /// Runs the measurement of the free space on a blocking thread.
     free_space: Probe<()>,
     /// The running transfers of this node's leaderships.
     transfers: JoinSet<()>,
@@ -60,20 +63,22 @@ impl HostDriver {
         }
     }
 
-    /// Measures the free space. The last figure stays in use while the file system hangs.
+    /// Measures the free space. The previous result stays in use while the file system hangs.
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
         self.free_space.ask(move || machine.look_for_room()).await;
     }
 
-    /// Logs a change, and updates the health service if the node's condition has changed.
+    /// Logs a change of the node's health, and updates the gRPC health service if the node's condition has changed.
     pub async fn report(&self, change: &Change) {
         if let Change::Condition(condition) = change {
+            // The node counts as serving while its disk accepts log entries.
             let status = if condition.takes_entries() {
                 ServingStatus::Serving
             } else {
                 ServingStatus::NotServing
             };
+            // Sets the status of all services that clients can query.
             tell(&self.service, status).await;
         }
         if change.is_warning() {
@@ -85,7 +90,8 @@ impl HostDriver {
 
     /// Cancels the running leadership transfers, and applies a new decision about this node's leaderships.
     ///
-    /// An empty set of successors permits any voter. A caller passes it if it does not know the health of its peers.
+    /// The successors are the nodes that may take over. An empty set permits any voter. A caller passes it if it does not know the
+    /// health of its peers.
     pub async fn shift(&mut self, shift: Shift) {
         self.transfers.shutdown().await;
         match shift {
