@@ -1,11 +1,17 @@
-//! Checks whether a group's state descends from its backup, so that the backup may continue with an incremental upload (a slice).
+//! Checks whether a group's current state descends from its backup. Only then may the backup continue with an incremental upload.
 //!
-//! A chain is a full copy (a base) and the slices that follow it. A timeline holds the chains of one history of the group. A `Cut`
-//! is a consistent view of the group's current state. To *join* a chain is to merge its objects into one state.
+//! A backup starts with a full copy of the group, a *base*. Each later upload is a *slice*, with the changes since the previous
+//! one. A base and its slices form a *chain*. All chains of one history of the group are stored in one *timeline*, and a different
+//! history starts a new timeline.
 //!
-//! Ids, terms and indexes cannot prove descent: 1. all volumes are rolled back to earlier copies; 2. the group uses the same
-//! terms, indexes and revisions for other writes; 3. the name of its next slice fits the chain; 4. a restore mixes two histories.
-//! The check therefore uses the digest of the content, which the objects of every release have.
+//! Ids, terms and indexes cannot prove descent:
+//!
+//! 1. All volumes are rolled back to earlier copies.
+//! 2. The group uses the same terms, indexes and revisions for other writes.
+//! 3. The name of its next slice fits the chain.
+//! 4. A restore mixes the two histories.
+//!
+//! The check therefore compares digests (checksums) of the content, which every release writes into its backup objects.
 
 use std::sync::atomic::AtomicU64;
 
@@ -37,9 +43,9 @@ pub struct Tip {
 pub enum Descent {
     /// The group's history includes the chain's content, so a slice may follow.
     Proven,
-    /// The digests are not directly comparable, so [`Archive::descent_by_join`] must read the chain.
+    /// The digests are not directly comparable. [`Archive::descent_by_join`] must read the chain, and merge ("join") its objects.
     NeedsJoin,
-    /// The evidence is compacted or unreadable. A base may follow, because it does not depend on earlier objects.
+    /// The data for the comparison is compacted or unreadable. A base may follow, because it does not depend on earlier objects.
     Unknown,
     /// The bucket has later entries: either this replica is stale, or the group has lost them.
     Behind,
@@ -59,7 +65,7 @@ impl Descent {
 }
 
 impl Tip {
-    /// Returns the revision after which the `Cut` (the view of the group's state) for [`Self::descent`] must start.
+    /// Returns the revision at which the chain ends. The `Cut` that is passed to [`Self::descent`] must start after it.
     pub fn revision(&self) -> Option<i64> {
         self.position.map(|position| position.revision)
     }
@@ -80,7 +86,7 @@ impl Tip {
         }
     }
 
-    /// Whether the chain has seen more quorum recoveries than a group in this term has.
+    /// Whether the chain was written after a quorum recovery that a group in `term` has not been through.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
         self.recoveries(self.term) > self.recoveries(term)
     }
@@ -90,7 +96,8 @@ impl Tip {
         Timeline::of_term(self.timeline.group, term).number
     }
 
-    /// Compares the group's state with this tip by their digests, without a request to the bucket.
+    /// Compares the group's state with this tip by their digests, without a request to the bucket. `cut` is a consistent view of
+    /// that state.
     pub fn descent(&self, cut: &Cut) -> Result<Descent, Error> {
         let (revision, index) = cut.end();
         let is_later = |it: &Listed| it.name.revision > revision || it.name.index > index;
@@ -100,6 +107,7 @@ impl Tip {
         let Some(end) = self.revision() else {
             return Ok(Descent::Unknown);
         };
+        // The history differs if the group has had a quorum recovery since the chain's end, or lacks one of its compactions.
         if self.recoveries(self.term) < self.recoveries(cut.term())
             || cut.compacted() < self.compacted
         {
@@ -117,7 +125,7 @@ impl Tip {
 }
 
 impl Archive {
-    /// Returns the end of a group's newest timeline. That timeline is at least `lowest`.
+    /// Returns the end of a group's newest timeline, or of `lowest` if the bucket has no later one.
     pub fn tip(&self, lowest: Timeline) -> Result<Tip, Error> {
         let numbers = self
             .bucket
@@ -128,6 +136,7 @@ impl Archive {
         };
         let base: Option<Listed> = self.list(&timeline.folder(Kind::Base), None)?.pop();
         let folder = timeline.folder(Kind::Slice);
+        // Object names begin with the zero-padded revision, so the listing can skip the slices that precede the base.
         let after = base.map(|base| format!("{folder}/{:020}", base.name.revision));
         let slices = self.list::<Piece>(&folder, after)?;
         let mut tip = Tip {
@@ -146,6 +155,7 @@ impl Archive {
             position.advance(object.name, object.bytes);
             last = *object;
         }
+        // The last object of the chain has the term, the compacted revision and the digest.
         let read = self.read(self.download(&last), |mut opened| {
             Ok((term_and_compaction(&mut opened)?, opened.header))
         });
@@ -166,6 +176,7 @@ impl Archive {
     pub fn descent_by_join(&self, tip: &mut Tip, cut: &Cut) -> Result<Descent, Error> {
         let plan = Plan::of_run(&tip.objects);
         let mut join = Join::new(plan.moment.revision, None);
+        // The last two arguments collect verification results and progress, which this check does not need.
         let joined = self.join(
             &plan,
             &mut join,
@@ -175,9 +186,11 @@ impl Archive {
         if unless_unreadable(joined)?.is_none() {
             return Ok(Descent::Unknown);
         }
+        // The next slice records a current digest, so that the next leader need not read the chain again.
         if let Some(position) = &mut tip.position {
             position.needs_digest = true;
         }
+        // `leads_to` applies the cut's changes to the merged chain, and compares the result with the group's digest.
         Descent::by_digest(join.leads_to(cut))
     }
 }

@@ -1,4 +1,4 @@
-//! The error type of the released entry points. The benchmarks themselves do not use it.
+//! The error type of this crate's public entry points, which is kept for compatibility. The benchmarks themselves do not use it.
 
 use std::error::Error;
 use std::io;

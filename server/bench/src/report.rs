@@ -9,7 +9,9 @@ use super::measure::{Figure, Latency, MIB, count_f64, disk_usage, max_rss_mib};
 
 /// The name of this log store in comparisons with others.
 pub(super) const BACKEND: &str = "multiraft";
+/// The report's `variant` for a run without special options, such as steady compaction.
 pub(super) const DEFAULT_VARIANT: &str = "default";
+/// The text of the report's `fsync_counter`, which says what the field `fsyncs` counts.
 const FSYNC_COUNTER: &str =
     "the log's Disk interface: syncs, and writes that are durable by themselves (O_DSYNC)";
 
@@ -50,7 +52,7 @@ pub struct AppendReport {
     pub device_flushes_per_s: Figure,
     /// The bytes that the log wrote into its segments for each append, including padding.
     pub log_bytes_per_append: Figure,
-    /// The sync calls of the whole process, including the warm-up and the raw file.
+    /// The sync calls of the whole process, including the warm-up and the comparison run on a plain file.
     pub fsyncs_of_run: u64,
     /// The results for a plain file in the same directory, unless `--no-raw` is given.
     pub raw: Option<RawAppend>,
@@ -175,6 +177,7 @@ pub struct LoadFields {
 pub struct RecoverReport {
     #[serde(flatten)]
     pub load: LoadFields,
+    /// Whether the process that wrote the log exited without closing it.
     pub crash: bool,
     pub recovery_s: Figure,
     pub mib_per_s: Figure,
@@ -184,6 +187,7 @@ pub struct RecoverReport {
     pub max_rss_mib: Figure,
     pub file_bytes_on_disk: u64,
     pub file_bytes_apparent: u64,
+    /// The number of groups whose last index after the recovery is not the expected one.
     pub groups_wrong: u64,
     pub ok: bool,
     pub raw: Option<RawRecovery>,
@@ -229,6 +233,7 @@ pub struct ReadReport {
     pub mib_per_s: Figure,
     pub cpu_s_per_million_entries: Figure,
     pub max_rss_mib: Figure,
+    /// The number of entries that were read with wrong content.
     pub entries_wrong: u64,
     pub ok: bool,
 }
@@ -264,6 +269,7 @@ pub struct CompactReport {
     pub fsyncs: u64,
     pub cpu_s: Figure,
     pub max_rss_mib: Figure,
+    /// The number of groups whose first or last index after the compaction is not the expected one.
     pub groups_wrong: u64,
     pub ok: bool,
 }

@@ -1,8 +1,9 @@
 //! A connection to a node's API.
 //!
-//! The directory is the Raft group that stores the records of a cluster's nodes and groups. An enrolled node is one that the
-//! directory has recorded, and it can forward calls to the other nodes. A parameter `what` names the operation for error
-//! messages.
+//! A node can be *enrolled*: it is recorded in the directory, the Raft group that lists a cluster's nodes and groups. An enrolled
+//! node forwards calls to the other nodes.
+//!
+//! The parameter `what` of many methods names the operation in error messages.
 
 use std::future::Future;
 use std::time::Duration;
@@ -52,7 +53,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A channel that sends the token with each call.
 pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
-/// Sends `--token` with each call, and the node of [`Client::via`].
+/// An interceptor that adds metadata to each call: the bearer token from `--token`, and the node chosen with [`Client::via`].
 #[derive(Clone)]
 pub struct Bearer {
     token: Option<MetadataValue<Ascii>>,
@@ -168,11 +169,12 @@ impl Client {
 
     /// Connects to the first node that can be reached.
     pub async fn connect_any(options: &Options) -> Result<Self, Error> {
+        // `quiet` suppresses the warnings about endpoints that fail.
         Failover::new(&options.quiet()).connect().await
     }
 
-    /// Connects to the first node that has a replica of the group, with the timeout of [`Self::for_work`]. Also returns the
-    /// group's id.
+    /// Connects to the first node that has a replica of the group. Returns the client, which has the long timeout of
+    /// [`Self::for_work`], and the group's id.
     pub async fn connect_to_replica(
         options: &Options,
         group: &GroupRef,
@@ -180,10 +182,10 @@ impl Client {
         Failover::new(options).connect_to_replica(group).await
     }
 
-    /// Connects to one specific node, with the timeout of [`Self::for_work`].
+    /// Connects to one specific node. The client has the long timeout of [`Self::for_work`].
     ///
-    /// The node with this `id` is looked for at the endpoints, and then through an enrolled endpoint. Without an id, there must
-    /// be exactly one endpoint.
+    /// The function first asks each endpoint whether it is the node `id`. It then tries to reach that node through an enrolled
+    /// endpoint. Without an id, there must be exactly one endpoint.
     ///
     /// This function never fails over to another node. Otherwise an operator who repeats `leave` while the first node is down
     /// would remove a second replica from the group.
@@ -266,6 +268,7 @@ impl Client {
         match self.replica_id(group).await {
             Ok(group_id) => Ok((self.clone(), group_id)),
             Err(failure) if matches!(failure.code(), Some(Code::NotFound | Code::Unavailable)) => {
+                // `None` means that the directory could not name another replica, so the first error is returned.
                 find_replica_via(self, group).await.unwrap_or(Err(failure))
             }
             Err(failure) => Err(failure),
@@ -284,7 +287,7 @@ impl Client {
         }
     }
 
-    /// Switches to the longer timeout for calls on which a node may work for up to a minute. An explicit timeout is kept.
+    /// Switches to the long timeout, for calls that may take the node up to a minute. An explicit `--timeout` is kept.
     #[must_use]
     pub fn for_work(mut self) -> Self {
         self.timeout = self.explicit_timeout.unwrap_or(LONG_CALL_TIMEOUT);
@@ -481,7 +484,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_timer_is_reported_as_a_timeout() {
+    async fn an_expired_deadline_is_a_timeout_but_a_cancellation_is_not() {
         // The listener's backlog completes the connection, and no call is sent.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("it is bound").to_string();

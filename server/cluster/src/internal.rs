@@ -24,7 +24,10 @@ pub const RECORDS_VERSION: u32 = 1;
 /// The lowest group id of a directory, which is the Raft group that stores the records of all nodes and groups.
 pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);
 
-/// Returns the directory id and tenant id in a group's certificates. `directory` is the id of the directory that has the record.
+/// Returns the pair that identifies a group's tenant in client certificates: a directory id and a tenant id.
+///
+/// `directory` is the id of the directory that holds the record. A tenant that was restored from another cluster keeps that
+/// cluster's directory id. For all other tenants, `tenant_directory_id` is 0.
 pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {
     match group.tenant_directory_id {
         0 => (directory, group.tenant_id),
@@ -32,7 +35,8 @@ pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {
     }
 }
 
-/// Whether the continuous backup covers a group. It covers a deleted group too, whose last writes may not be uploaded yet.
+/// Whether the continuous backup covers a group. It covers a deleted group too, whose last writes may not be uploaded yet. It omits
+/// the directory, and an imported group that does not serve its tenant yet.
 pub fn is_backed_up(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Active | State::Deleted)
         && !is_directory(group.group_id)

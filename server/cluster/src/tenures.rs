@@ -1,23 +1,26 @@
 //! Detects that two copies of the directory's records have divergent histories.
 //!
-//! Revisions alone cannot show this: 1. the disks of the directory's majority are rolled back; 2. its leader allocates revisions
-//! and group ids a second time; 3. a node with the first history returns, and accepts the records as updates; 4. it serves one
-//! tenant's data to another, or deletes that data when the other tenant is purged.
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of them, a [`Catalog`].
+//! Revision numbers alone cannot reveal a divergence:
 //!
-//! Each leader therefore tags its revisions with a random number, its tenure. The record of the directory's group lists the
-//! revision at which each tenure began. Two copies have the same history if they agree on the tenure of the last revision that
-//! both have, as in Raft's log matching (Raft §5.3). The term cannot serve as the tag, because terms also repeat after a
-//! rollback.
+//! 1. The disks of a majority of the directory's members are rolled back.
+//! 2. The directory's leader allocates revisions and group ids a second time.
+//! 3. A node with the first history returns, and accepts the new records as updates.
+//! 4. That node serves one tenant's data to another, or deletes that data when the other tenant is purged.
 //!
-//! Earlier releases drop these fields. An unknown tenure is 0, and contradicts nothing.
+//! Each leader therefore tags its revisions with a random number, its *tenure*. The directory has a group record for itself, which
+//! lists the first revision of each tenure. Two copies have the same history if they agree on the tenure of their last common
+//! revision, as in Raft's log matching (Raft §5.3). The term cannot serve as the tag, because terms also repeat after a rollback.
 //!
-//! A generation is the history of the directory between two recoveries from a lost quorum. Each generation has its own group id.
+//! Earlier releases drop the tenure fields. An unknown tenure is 0, and never counts as a divergence.
+//!
+//! Each recovery from a lost quorum starts a new *generation* of the directory, with a new group id and a new group record.
 
 use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Records, Tenure};
 
 use crate::{Catalog, directory_group};
 
-/// The maximum number of tenures in a record. A term without a change adds none.
+/// The maximum number of tenures in a record. A leader that changes no record adds no tenure.
 const MAX_TENURES: usize = 256;
 
 /// Returns the tenure that wrote a revision, from the directory's own record. Returns 0 if it is unknown.
@@ -31,8 +34,8 @@ fn differ(one: u64, other: u64) -> bool {
     one != 0 && other != 0 && one != other
 }
 
-/// Tags the batches that follow `catalog` with the tenure `id`. A tenure's first batch also gets the directory's own record, with
-/// the extended list of tenures.
+/// Tags the batches of records that a leader is about to write with its tenure `id`. `catalog` is the state before those batches.
+/// A tenure's first batch also gets the directory's own record, with the extended list of tenures.
 pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
     let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
@@ -58,7 +61,8 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
 }
 
 impl Catalog {
-    /// Whether `copy` diverges from this catalog. Only a copy of the same generation that is not ahead can be checked.
+    /// Whether another node's `copy` diverges from this catalog. Returns false if the copy is ahead or of another generation,
+    /// because such a copy cannot be checked.
     #[doc(hidden)]
     pub fn contradicts_copy(&self, copy: &ClusterRecord) -> bool {
         self.cluster().is_some_and(|own| {
@@ -77,9 +81,11 @@ impl Catalog {
         if own.directory_id != other.directory_id {
             return false;
         }
+        // The comparison uses the older of the two generations.
         let id = directory_group(own.generation.min(other.generation));
         let Some(theirs) = records.groups.iter().find(|it| it.group_id == id) else {
-            // No tenure has begun within these records.
+            // The records lack the directory's own record, so they all have one tenure. They can be checked only if they span this
+            // catalog's revision.
             return own.generation == other.generation
                 && (records.since..=other.revision).contains(&own.revision)
                 && own.revision > 0
@@ -96,7 +102,8 @@ impl Catalog {
     }
 }
 
-/// Returns the last revision that a copy has of one generation. A recovery stores it in the former directory's record.
+/// Returns the last revision that `copy` has of the generation whose group record is `directory`. For an earlier generation, the
+/// recovery has stored that revision in the group record.
 fn last_revision(copy: &ClusterRecord, directory: &GroupRecord) -> u64 {
     if directory.group_id == directory_group(copy.generation) {
         copy.revision

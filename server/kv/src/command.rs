@@ -1,6 +1,7 @@
 //! Encodes and decodes the payloads of the key-value machine's log entries.
 //!
-//! A *fence* is a log entry after which a group rejects requests for its former name (see `fence.rs`).
+//! A payload is a protobuf message. Its *format* is the version of the encoding: format 1 uses `Command`, and format 2 adds
+//! `Command2`.
 
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::AlarmRequest;
@@ -35,14 +36,14 @@ pub enum OptionChange {
 
 /// The decoded payload of an entry, in any format.
 pub(crate) enum Operation {
-    /// A client request or an internal one. The limits of format 1 apply, unless `is_large` marks a large transaction.
+    /// A request from a client or from the node itself. `is_large` marks a transaction that may exceed the limits of format 1.
     Request {
         caller: Caller,
         request: Request,
         is_large: bool,
     },
     Options(OptionChange),
-    /// A fence, and the group's name from then on.
+    /// A fence, and the group's name from then on. A fence makes a group reject requests for its former name (see `fence.rs`).
     Fence(Fence, String),
 }
 
@@ -56,14 +57,14 @@ pub fn encode_command_of(caller: Caller, request: Request) -> Result<Bytes, Refu
     encode_as(caller, request, false, MAX_REQUEST_BYTES)
 }
 
-/// Returns the lowest format that can carry a request.
+/// Returns the lowest format that can carry a request: 2 for a large transaction, and otherwise 1.
 pub fn format_of(request: &Request) -> u32 {
     1 + u32::from(matches!(request, Request::Txn(txn) if is_large_txn(txn)))
 }
 
 /// Encodes a request in the format of [`format_of`]; refuses one over `max_bytes`.
 ///
-/// Only the proposing node's limits count. A replica applies the entry whatever its own limits are.
+/// The size limit applies only on the proposing node. A replica applies the entry regardless of its own limits.
 pub fn encode_within(caller: Caller, request: Request, max_bytes: usize) -> Result<Bytes, Refusal> {
     let is_large = format_of(&request) > 1;
     encode_as(caller, request, is_large, max_bytes)
@@ -125,7 +126,8 @@ pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     )
 }
 
-/// Encodes the request of a payload again, with another caller.
+/// Encodes the request of a payload again, with another caller. A node uses this to repeat a proposal whose caller it had
+/// identified under outdated auth rules.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     match decode_operation(payload)? {
         Some(Operation::Request {
@@ -166,8 +168,8 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // An entry that does not decode from here on gives `None`, which halts the replica. A replica that knows only format 1 halts
-    // here too, so skipping the entry would make the two differ.
+    // From here on, a decoding error returns `None`, which halts the replica. It must not return an error, which skips the entry: a
+    // replica that knows only format 1 halts at this entry, and the two replicas would behave differently.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

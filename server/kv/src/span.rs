@@ -10,7 +10,7 @@ pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub(crate) enum Span<'a> {
     /// One key.
     One(&'a [u8]),
-    /// A key and all after it.
+    /// All keys from this one on, inclusive.
     From(&'a [u8]),
     /// The keys from the first one, inclusive, to the second one, exclusive.
     Between(&'a [u8], &'a [u8]),

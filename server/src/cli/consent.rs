@@ -1,7 +1,7 @@
 //! Warns before a subcommand reduces a group's redundancy or destroys its quorum, and asks for confirmation on a terminal.
 //!
-//! A risk is the text of one warning. The directory is the cluster's metadata group, and its planner places replicas in zones
-//! (failure domains). `Wish` is the API's name for a node's mode.
+//! Each `*_risks` function returns the warnings for one kind of change, and [`ask`] prints them. Most of these functions read the
+//! directory, the metadata group that lists all nodes and groups. A zone is a failure domain, such as a rack.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stderr, stdin};
@@ -39,8 +39,8 @@ pub(super) fn warn(risks: &BTreeSet<String>) {
 
 /// Whether going from `before` to `after` voters or zones reduces fault tolerance.
 ///
-/// Four tolerate no more failures than three, and six no more than five, so such a step is no risk. Any step to fewer than three is
-/// one.
+/// Four voters tolerate no more failures than three, and six no more than five, so such a step is not a risk. Any reduction to
+/// fewer than three is a risk.
 fn reduces_fault_tolerance(before: usize, after: usize) -> bool {
     after < before && (after < 3 || after.div_ceil(2) < before.div_ceil(2))
 }
@@ -56,7 +56,7 @@ fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
     nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
-/// Returns the risks of changing a group's voters. `destination` lists their nodes, or is empty if the planner chooses them.
+/// Returns the risks of changing a group's voters. `destination` lists their new nodes, or is empty if the cluster chooses them.
 pub(super) async fn placement_risks(
     directory: &Directory,
     group: &GroupRef,
@@ -79,7 +79,7 @@ pub(super) async fn zone_loss_risks(
     let peers = directory.peers();
     let is_up = |id| peers.iter().any(|it| it.node_id == id && it.connected);
     let remaining_zones = |members: &[u32]| {
-        // A node that is down or in maintenance keeps its replicas, and gets no new one.
+        // `Wish` is the mode that the operator has set. A node that is down or in maintenance keeps its replicas, but gets no more.
         let eligible_nodes = directory.nodes().filter(|it| match it.wish() {
             Wish::Active => members.contains(&it.node_id) || is_up(it.node_id),
             Wish::Maintenance => members.contains(&it.node_id),
@@ -116,6 +116,7 @@ pub(super) async fn zone_loss_risks(
 /// Returns a risk if the group tolerates fewer failures once `node` is not a voter.
 pub(super) fn voter_loss_risk(group: &GroupStatus, node: u32) -> Option<String> {
     let name = group_label(group.group_id, &group.name);
+    // The API calls a learner `Observer`.
     let voters = (group.members.iter()).filter(|it| it.role() != Role::Observer);
     let remaining = voters.clone().filter(|it| it.node_id != node).count();
     reduction_risk(&name, "voters", voters.count(), remaining).filter(|_| remaining > 0)

@@ -88,6 +88,7 @@ fn without_optional_value(flag: Arg) -> Arg {
 
 /// Adds the flag's environment variable to its help, and hides the values that depend on the current environment.
 fn for_man_page(flag: Arg) -> Arg {
+    // A default that is the temporary directory depends on `TMPDIR`.
     if flag.get_default_values() == [std::env::temp_dir().as_os_str()] {
         return flag.hide_default_value(true);
     }

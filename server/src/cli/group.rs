@@ -1,6 +1,7 @@
 //! Declares the subcommands of `multiraft group`, and dispatches each to its module.
 //!
-//! A tenant is the user of one group. The planner places replicas on nodes and replaces failed ones, except in pinned groups.
+//! A group's *tenant* is the application that uses it. The *planner* is the part of the cluster that places replicas on nodes, and
+//! replaces failed ones. It leaves *pinned* groups alone.
 
 pub(super) mod backup_commands;
 mod create;
@@ -120,7 +121,8 @@ pub(crate) enum GroupSubcommand {
 
 impl GroupSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // `Failure::loud` makes a closed pipe a failure, because it may have interrupted the work.
+        // A closed output pipe normally ends a command silently. `Failure::loud` reports it as a failure, for the commands whose
+        // work it may have interrupted.
         match self {
             Self::Create { args, flags } => create::create(args, flags).await,
             Self::List { args, flags } => list::list(args, flags).await,

@@ -20,7 +20,7 @@ pub(super) enum Request {
     Version,
 }
 
-/// The non-empty values, by flag name. An empty `auth-token` is kept too, because it differs from the default.
+/// The given settings, by flag name. An empty value counts as absent, except for `auth-token`, where it differs from the default.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     values: BTreeMap<String, String>,
@@ -40,7 +40,7 @@ impl Flags {
                 continue;
             };
             let name = name.to_ascii_lowercase().replace('_', "-");
-            // The flags that come from `multiraft serve` keep their own prefix in the environment.
+            // The flags that are shared with `multiraft serve` use the prefix `MULTIRAFT_`, and etcd's own flags use `ETCD_`.
             let expected_prefix = if table::is_serve_flag(&name) {
                 "MULTIRAFT"
             } else {
@@ -53,6 +53,7 @@ impl Flags {
         let mut command_line = Self::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
+            // A trailing `--` ends the flags.
             if word == "--" && words.len() == 0 {
                 break;
             }
@@ -87,7 +88,7 @@ impl Flags {
     fn check_syntax(&self) -> Result<(), String> {
         for name in self.values.keys().filter(|name| table::is_handled(name)) {
             match &**name {
-                // These two values are checked later, when they are translated.
+                // These two values are checked later, when they are translated into the node's settings.
                 "enable-grpc-gateway" | "listen-metrics-urls" => {}
                 _ if table::is_switch(name) => drop(self.switch(name)?),
                 _ if table::has(table::NUMBERS, name) => drop(self.read(name, parse_integer)?),
@@ -108,6 +109,7 @@ impl Flags {
                 self.set(&name, &value);
             }
             for (name, value) in outside_file {
+                // `--import` and the flags of `multiraft serve` are not etcd's settings, so the file does not replace them.
                 if name == "import" || table::is_serve_flag(&name) {
                     self.values.insert(name, value);
                 } else {
@@ -184,7 +186,8 @@ impl Flags {
         Ok(self.read(name, parse_switch)?.unwrap_or(false))
     }
 
-    /// Returns an integer setting, capped at `max`. Returns `None` if it is absent or 0, which means the default in etcd.
+    /// Returns an integer setting, or `max` if the number is too large for `T`. Returns `None` if the setting is absent or 0, which
+    /// means the default in etcd.
     pub(super) fn number<T: TryFrom<i128>>(&self, name: &str, max: T) -> Result<Option<T>, String> {
         debug_assert!(table::has(table::NUMBERS, name));
         let parse = |text: &str| match parse_integer(text)? {
@@ -197,7 +200,8 @@ impl Flags {
         Ok(self.read(name, parse)?.flatten())
     }
 
-    /// Returns a duration setting, or `None` if it is absent or not positive. A bare number is nanoseconds, as in etcd's file.
+    /// Returns a duration setting, or `None` if it is absent or not positive. A number without a unit means nanoseconds, as in
+    /// etcd's configuration file.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
         debug_assert!(table::has(table::DURATIONS, name));
         let parse = |text: &str| match (parse_integer(text), text.strip_prefix('-')) {
@@ -217,6 +221,7 @@ pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
     let exact = prefixes.find_map(|(prefix, radix)| {
         u64::from_str_radix(unsigned.strip_prefix(prefix)?, radix).ok()
     });
+    // A float is printed without an exponent, so the text parses as an integer only if the float is whole.
     let parse_as_float = || {
         unsigned
             .parse::<f64>()

@@ -107,6 +107,7 @@ pub(super) fn is_known(name: &str) -> bool {
     is_handled(name) || has(WITHOUT_EFFECT, name)
 }
 
+/// Returns the text of `multiraft etcd --help`.
 pub(super) fn help() -> String {
     let format_flags =
         |names: Vec<&str>| wrapped(&format!("  --{}", names.join(" --")), 80).join("\n");

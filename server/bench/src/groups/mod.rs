@@ -124,16 +124,16 @@ pub(super) async fn run(
             GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
         }
     };
-    // An interruption waits for the lock. A node opens its data directory in a thread that cannot be cancelled, and that thread
-    // would create the directory again after its removal.
+    // An interruption waits until no node is opening its data directory. That work runs in a thread that cannot be cancelled, and
+    // would create the directory again after the cleanup has removed it.
     let interrupted = async { (interruption.await, plan.opening.lock().await) };
     let mut summary = tokio::select! {
         summary = measured => summary?,
         (error, _) = interrupted => return Err(error),
     };
     if workload == GroupsWorkload::Replicate && plan.inflight == 1 {
-        // The nodes have stopped, so this blocking call delays no task.
-        // With one operation in flight, the report also gives the lower bound for the latency: a sync and a round trip.
+        // With one operation in flight, the report also gives the lower bound ("floor") for the latency: a sync and a round trip.
+        // The measurement blocks, but delays no task, because the nodes have stopped.
         let floor = Floor::measure(work.path());
         let floor = floor.map_err(BenchError::io("measuring a sync and a round trip"))?;
         put(&mut fields, "floor_us", &floor);
@@ -198,6 +198,7 @@ async fn load(
     };
     put(fields, &format!("{what}_per_s"), &Figure(per_s));
     put(fields, what, &measurement.latency.len());
+    // The window holds the resources that were used between the two samples.
     let window = end.since(&begin, ops);
     let mut batching = String::new();
     if matches!(kind, Kind::Propose) {
@@ -231,7 +232,7 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
     sleep(plan.seconds).await;
     let end = Sample::take(work.path(), cluster.syncs());
     let resident = resident_kib();
-    let window = end.since(&begin, 0.0);
+    let window = end.since(&begin, 0.0); // no operations have run
     let groups = f64::from(plan.groups);
     let kib_per_group = count_f64(resident.saturating_sub(setup.resident_kib)) / groups;
     put(fields, "cpu_percent", &Figure(window.cpu_percent));
@@ -298,9 +299,12 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     sleep(plan.warmup).await;
     load.measure();
     sleep(Duration::from_secs(1)).await;
+    // By default, the node that leads group 1 is killed.
     let victim = plan.victim.or(cluster.leader(1)).unwrap_or_default();
     let affected_groups = (1..=plan.groups).filter(|&group| cluster.leader(group) == Some(victim));
     let affected_groups: Vec<u32> = affected_groups.collect();
+    // `tracks` times the commits of each group from the kill on. `first` returns the time until a group's first commit at another
+    // node, and `gap` returns the longest time between two of its commits.
     let killed_at = load.tracks.begin(victim);
     let closing = tokio::spawn({
         let cluster = Arc::clone(&cluster);
@@ -315,7 +319,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
             .iter()
             .all(|&group| load.tracks.first(group).is_some());
         leaderless.retain(|&group| cluster.leader(group).is_none());
-        // Each group that has found a leader since the last poll gets the current time.
+        // Each group that has elected a leader since the last poll adds one election time.
         elections.resize(
             affected_groups.len() - leaderless.len(),
             killed_at.elapsed(),
@@ -392,10 +396,11 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let (allocated, apparent) = super::measure::disk_usage(work.path());
     let mut files = 0_u64;
     for_each_file(work.path(), &mut |_| files += 1);
-    let start_sample = Sample::take(work.path(), 0);
+    let start_sample = Sample::take(work.path(), 0); // the new nodes have made no syncs yet
     let begin = Instant::now();
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
+    // The probe commits one entry in each group, and returns the time until each commit.
     let ready = cluster.probe(plan.payload, begin).await?;
     let ready_time = begin.elapsed();
     let after = Sample::take(work.path(), cluster.syncs());

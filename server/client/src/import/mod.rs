@@ -10,6 +10,7 @@ pub use importer::{Importer, Parts, data_part};
 pub use new_group::NewGroup;
 pub use source::Source;
 
+/// Returns the error for an import that cannot proceed.
 fn refused(message: String) -> crate::Error {
     let what = "import";
     crate::Error::Refused { what, message }

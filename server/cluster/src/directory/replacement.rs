@@ -1,12 +1,14 @@
-//! Replaces a tenant's group with a newly imported one. The old group is first sealed, so that it refuses clients.
+//! Replaces a tenant's group with a new group that holds imported data. A tenant is the identity in a group's client certificates.
 //!
-//! ```text
-//! `restoring-ID` is recorded ─▶ imported on one node ─▶ given a quorum ─▶ the old group is sealed ─▶ one transaction swaps both
-//! ```
+//! The directory, which stores the records of all groups, carries out a replacement in these steps:
 //!
-//! A tenant is the identity in a group's client certificates. The seal is an entry in the old group's own log (a fence), and
-//! `Fencing` says whether the replacement waits for that entry. The import is the old group's `successor`, and the old group is
-//! the import's `predecessor`. The importer is the node that receives the imported data.
+//! 1. It records the new group, the *import*, under the name `restoring-ID`. The old group is the import's `predecessor`.
+//! 2. One node, the *importer*, receives the data. The import then gets a quorum of voters.
+//! 3. The import becomes the old group's `successor`. This *seals* the old group: it must refuse all clients.
+//! 4. The old group writes the seal to its own log, in an entry that is called a *fence*.
+//! 5. One transaction deletes the old group, and gives its tenant to the import.
+//!
+//! A forced replacement (`Fencing::Forced`) does not wait for step 4.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::node_record::Wish;
@@ -48,13 +50,14 @@ pub(super) fn with_tenant_of(tenant: &GroupRecord, import: &GroupRecord) -> Grou
         labels: tenant.labels.clone(),
         policy: tenant.policy,
         authorities: tenant.authorities.clone(),
+        // A pending fence makes the import write its new name to its own log.
         pending: Some(import.pending.clone().unwrap_or_default()),
         ..import.clone()
     }
 }
 
 impl Directory {
-    /// Performs one of the two steps of a replacement. A request with an importer creates the import's record. A request with a
+    /// Handles one of the two requests of a replacement. A request with an importer creates the import's record. A request with a
     /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group_id.to_string())?;
@@ -65,6 +68,7 @@ impl Directory {
             (0, 0) | (1.., 1..) => Err(Status::invalid_argument(
                 "name either an importer or a successor",
             )),
+            // The request repeats a replacement that is complete, so it succeeds without a change.
             _ if !is_live(old) && is_repeated => Ok(Change::of_group(old, old.clone())),
             _ if !is_live(old) => refuse(format!(
                 "group {} was deleted or replaced meanwhile",
@@ -109,6 +113,7 @@ impl Directory {
         ))
     }
 
+    /// Creates the record of an import for `old`. Unless the replacement is forced, `old` needs a quorum to log its seal later.
     fn prepare_import(
         &self,
         old: &GroupRecord,
@@ -127,7 +132,8 @@ impl Directory {
         self.record_import(import, importer, |group| is_import_for(group, old))
     }
 
-    /// Creates the record of an import with its id, temporary name and first node. Purges the imports of earlier attempts.
+    /// Creates the record of an import with its id, temporary name and first node. Purges the imports of earlier attempts, which
+    /// `is_leftover` selects.
     pub(super) fn record_import(
         &self,
         import: GroupRecord,
@@ -135,6 +141,7 @@ impl Directory {
         is_leftover: impl Fn(&GroupRecord) -> bool,
     ) -> Result<Change, Status> {
         let node = self.catalog.node(importer);
+        // `Wish` is the mode that the operator has set for the node.
         if node.is_none_or(|node| node.wish() != Wish::Active)
             || self.health(importer) != Health::Up
         {
@@ -150,9 +157,11 @@ impl Directory {
             name: import_name(id),
             state: State::Creating.into(),
             nodes: vec![importer],
+            // Port 0 means none. The tenant's port stays with the old group until the swap.
             policy: import.policy.map(|policy| Policy { port: 0, ..policy }),
             ..import
         };
+        // `check` validates the new record. Its name must be free.
         self.check(None, &new)?;
         let mut change = Change::of_group(&GroupRecord::default(), new);
         change.cluster = Some(cluster);
@@ -161,6 +170,7 @@ impl Directory {
         Ok(change)
     }
 
+    /// Seals `old` in favour of the import that the request names. A forced request swaps the two groups at once.
     fn seal_for_successor(
         &self,
         old: &GroupRecord,
@@ -196,6 +206,7 @@ impl Directory {
     /// Completes one replacement whose old group has logged its seal. The swap is a separate change, so that it is written in one
     /// transaction.
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
+        // A sighting is a node's report on its replica of a group. A report from a superseded history is not credible.
         let has_logged_seal = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
             (sighting.is_fenced
@@ -239,6 +250,7 @@ impl Directory {
         };
         let mut change = Change::of_group(old, deleted);
         change.groups.push(GroupRecord {
+            // A pinned group was placed by hand, so the import keeps the number of voters that `prepare_import` has chosen.
             voters: if old.is_pinned {
                 new.voters
             } else {

@@ -1,6 +1,7 @@
 //! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 //!
-//! A *slot* holds one group's in-memory state and its locks. A method whose name ends in `_now` never blocks.
+//! Each group has a *slot*, which holds its in-memory state and its locks. The group's *index* (its map of keys) is loaded on
+//! demand, and `read_without_index` avoids loading it. A method whose name ends in `_now` never blocks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,8 +26,8 @@ impl KvMachine {
         Ok(caller.map_err(Refusal::from)?)
     }
 
-    /// Works like [`Self::caller`], but never waits. Returns `None` if it would have to, or if the credentials fail, because
-    /// newer auth rules may accept them.
+    /// Works like [`Self::caller`], but never blocks. Returns `None` if the group's state is not available at once. Also returns
+    /// `None` if the credentials are rejected, because newer auth rules may accept them.
     pub fn caller_now(&self, group: GroupId, credentials: &Credentials) -> Option<Caller> {
         if self.is_open(group) {
             return Some(Caller::default());
@@ -40,8 +41,8 @@ impl KvMachine {
             .ok()
     }
 
-    /// Whether a request appears to come from one of the group's users. Never waits: while an entry is being applied, only the
-    /// token's signature is checked.
+    /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: while an entry is
+    /// being applied, only the token's signature is checked.
     pub fn seems_known(&self, group: GroupId, credentials: &Credentials) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
@@ -79,6 +80,7 @@ impl KvMachine {
         credentials: &Credentials,
         need: &Need,
     ) -> Result<(), KvError> {
+        // The permission for a lease depends on the keys that are attached to it, so those checks need the index.
         let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
         let checked = self.inner.read_group(group, needs_keys, |group| {
             check_with_guard(group, credentials, |guard| guard.check_need(need))
@@ -86,8 +88,8 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Checks that a stream may read a range. The token's expiry is compared with `opened`; that is when the stream began. All
-    /// other checks use the current auth rules.
+    /// Checks that a stream may read a range. The token must have been valid at `opened`, the time when the stream began. All other
+    /// checks use the current auth rules.
     #[doc(hidden)]
     pub fn check_stream(
         &self,
@@ -117,7 +119,7 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Whether [`Self::check_request`] would succeed. Never waits, and returns false if it would have to.
+    /// Whether [`Self::check_request`] would succeed. Never blocks, and returns false if the group's state is unavailable.
     pub fn allows_now(&self, group: GroupId, credentials: &Credentials, request: &Request) -> bool {
         let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
             return false;
@@ -155,6 +157,7 @@ impl KvMachine {
             Ok::<_, KvError>(group.auth.password_of(name).map_err(Refusal::from)?)
         });
         let (hash, revision) = found??;
+        // The slow password check runs without the group's lock.
         if !password::verify(password, &hash) {
             return Err(Refusal::from(AuthRefusal::AuthFailed).into());
         }
@@ -183,7 +186,7 @@ impl KvMachine {
     }
 }
 
-/// Identifies the caller, and runs `check` with a [`Guard`] for it.
+/// Identifies the caller, and runs `check` with a [`Guard`], which checks that caller's permissions.
 fn check_with_guard(
     group: &Group,
     credentials: &Credentials,

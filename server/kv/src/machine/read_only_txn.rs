@@ -1,9 +1,8 @@
 //! Read-only transactions, which one replica serves without a log entry. The public API calls this "consulting".
 //!
-//! All reads use the revision at which the comparisons were evaluated. The group is locked only for short steps through its
-//! index, so entries can be applied while values are fetched.
-//!
-//! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
+//! A transaction first finds its keys in the group's *index*, the in-memory map from keys to revisions. It then fetches their
+//! values from the store. Only the index lookups lock the group, so entries can be applied while values are fetched. All reads use
+//! the revision at which the comparisons were evaluated.
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::request_op::Request;
@@ -57,7 +56,8 @@ impl KvMachine {
     /// applied the entry `needed`.
     ///
     /// Returns `None` if the group was compacted or replaced during the read; the transaction must then go through the log.
-    /// `should_continue` is as in [`Self::range_while`].
+    /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. See
+    /// [`Self::range_while`].
     pub fn consult(
         &self,
         id: GroupId,
@@ -87,12 +87,14 @@ impl KvMachine {
                 instance: group.instance,
                 budget: ResponseBudget::new(MAX_RESPONSE_BYTES),
             };
-            let may_succeed = metadata_compares.all(|compare| holds_by_index(group, compare));
-            Ok::<_, KvError>((reader, may_succeed))
+            // The index alone decides the comparisons of versions, revisions and leases.
+            let metadata_matches = metadata_compares.all(|compare| holds_by_index(group, compare));
+            Ok::<_, KvError>((reader, metadata_matches))
         };
+        // The pin keeps the index in memory between the lookups.
         let _pin = self.pin(id);
-        let (mut reader, may_succeed) = self.inner.read_with_index(id, begin)??;
-        match reader.build_response(txn, may_succeed, should_continue) {
+        let (mut reader, metadata_matches) = self.inner.read_with_index(id, begin)??;
+        match reader.build_response(txn, metadata_matches, should_continue) {
             Ok(response) => Ok(Some(response)),
             Err(Abort::Outdated) => Ok(None),
             Err(Abort::Failed(error)) => Err(error),
@@ -117,27 +119,27 @@ impl<E: Into<KvError>> From<E> for Abort {
 struct Reader<'a> {
     inner: &'a Inner,
     id: GroupId,
-    /// The response header, which has that revision.
+    /// The response header. Its revision is the one that is read.
     header: ResponseHeader,
-    /// The [`Group::instance`] that is read.
+    /// The [`Group::instance`] at the start of the read. A different value means that the group's state was replaced.
     instance: u64,
     budget: ResponseBudget,
 }
 
 impl Reader<'_> {
-    /// Executes the transaction. `may_succeed` says whether the comparisons on metadata hold; those on values are evaluated here.
+    /// Executes the transaction. `metadata_matches` is the result of the comparisons on metadata. Values are compared here.
     fn build_response(
         &mut self,
         txn: &TxnRequest,
-        may_succeed: bool,
+        metadata_matches: bool,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<TxnResponse, Abort> {
-        let mut succeeded = may_succeed;
+        let mut succeeded = metadata_matches;
         for compare in txn.compare.iter().filter(|compare| compares_value(compare)) {
             if !should_continue(0) {
                 return Err(KvError::Interrupted.into());
             }
-            succeeded = succeeded && self.holds(compare)?;
+            succeeded = succeeded && self.value_matches(compare)?;
         }
         let branch = if succeeded {
             &txn.success
@@ -159,13 +161,14 @@ impl Reader<'_> {
     }
 
     /// Whether a value comparison holds for every key of its range. It is false for an empty range.
-    fn holds(&self, compare: &Compare) -> Result<bool, Abort> {
+    fn value_matches(&self, compare: &Compare) -> Result<bool, Abort> {
         let request = RangeRequest {
             key: compare.key.clone(),
             range_end: compare.range_end.clone(),
             ..RangeRequest::default()
         };
         let (search, view) = self.find(&request)?;
+        // The store keeps each value in the change that wrote it, under that change's revision.
         let fetch = |revision| view.expect_change(revision);
         Ok((search.selected).all(|kv| compare_key(compare, kv), fetch)?)
     }
@@ -176,7 +179,8 @@ impl Reader<'_> {
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<RangeResponse, Abort> {
         if request.revision < 0 {
-            return Err(Refusal::Compacted.into()); // only a standalone range reads this as the newest revision
+            // Inside a transaction, a negative revision is an error. A standalone range treats it as the newest revision.
+            return Err(Refusal::Compacted.into());
         }
         let (search, view) = self.find(request)?;
         let fetch = |revision| view.expect_change(revision);
@@ -190,6 +194,7 @@ impl Reader<'_> {
             return Err(Refusal::TooLarge.into()); // the response exceeds its budget
         }
         let mut response = response.ok_or(KvError::Interrupted)?;
+        // A response inside a transaction carries no Raft term.
         clear_term(&mut response.header);
         Ok(response)
     }

@@ -1,12 +1,17 @@
-//! Tells a failing disk from damage in one group's files, by the outcomes of the store's reads and writes.
+//! Decides whether an I/O error means a failing disk, or damage in one group's files.
 //!
-//! An I/O error alone is not damage. Otherwise: 1. shared storage fails for a moment; 2. all replicas discard their states; 3. no
-//! member can rebuild the others. An error counts as damage once it has persisted in one group's files while a probe succeeds, and
-//! while another member leads the group. If only one replica still has the group's state, it is the leader, and so does not discard
-//! that state.
+//! A damaged replica discards its state, and is rebuilt from another member. A single I/O error must therefore not count as damage:
 //!
-//! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first handled like a lack of descriptors. After each such error the store
-//! writes, syncs and reads a probe file. `docs/internals/store.md#a-failing-disk` lists what follows from each result.
+//! 1. Shared storage fails for a moment.
+//! 2. All replicas discard their states.
+//! 3. No member is left to rebuild the others.
+//!
+//! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first treated as transient. After each such error the store *probes* the disk:
+//! it writes, syncs and reads a temporary file. If the probe fails, the disk is failing. If probes succeed while one group's errors
+//! persist and another member leads that group, the group is damaged. The rule about the leader protects the last replica that has
+//! the group's state, because that replica is the leader. `docs/internals/store.md#a-failing-disk` lists all outcomes.
+//!
+//! The node also *polls* the reads in progress every 200 ms, to detect a disk that hangs without an error.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -56,7 +61,7 @@ pub(crate) struct Device {
 struct Suspect {
     first_error: Instant,
     last_error: Instant,
-    /// The other member that leads the group, and since when.
+    /// The other member that leads the group, if any, and the time from which [`DAMAGE_DELAY`] is measured.
     other_leader: (Option<NodeId>, Instant),
     /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
     has_no_other_leader: bool,
@@ -104,7 +109,7 @@ impl Device {
     }
 
     /// Records which other member leads each group that has errors. Returns the groups that have had errors for [`DAMAGE_DELAY`]
-    /// without such a leader.
+    /// without such a leader. The caller should transfer their leadership to another member.
     pub fn record_leaders(
         &self,
         now: Instant,
@@ -116,6 +121,7 @@ impl Device {
             suspect.has_no_other_leader = leader.is_none();
             let is_overdue =
                 suspect.has_no_other_leader && suspect.last_error >= since + DAMAGE_DELAY;
+            // The delay restarts with each new leader. It also restarts when it has expired, which spaces out the transfers.
             if leader != previous_leader || is_overdue {
                 suspect.other_leader = (leader, now);
             }
@@ -137,6 +143,7 @@ impl Device {
 
     /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
+        // An "outage" is one of the four error codes in the module comment.
         if !error.is_outage() {
             return error;
         }
@@ -146,6 +153,7 @@ impl Device {
             }
             self.suspects.lock().clear();
         } else if self.is_persistent(group, Instant::now()) {
+            // `invalid` creates an error that counts as damage.
             return invalid(error.to_string());
         }
         error
@@ -193,7 +201,7 @@ mod tests {
     const GROUP: GroupId = GroupId(7);
 
     #[test]
-    fn only_errors_that_last_without_a_gap_are_damage() {
+    fn errors_count_as_damage_only_if_they_persist_without_a_long_gap() {
         let (device, start) = (Device::default(), Instant::now());
         for (second, want) in [(0, false), (9, false), (70, false), (80, true)] {
             let now = start + Duration::from_secs(second);
@@ -202,15 +210,16 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_keeps_its_state_until_another_member_has_led_for_long() {
-        // Each case has the other leader at each 5 s step, the second of the first damage, and the transfer requests before it.
+    fn damage_is_delayed_until_another_member_has_led_for_the_damage_delay() {
+        // Each case has: the other leader's id at each 5 s step (0 for none, and the last digit repeats), the second at which the
+        // errors become damage, and the number of leadership transfers that are requested before then.
         for (leaders, damage, requests) in [
             ("2", 10, 0),
             ("0002", 25, 1),
             ("22323", 30, 0),
             ("0", 120, 11),
         ] {
-            let (device, start, mut asked) = (Device::default(), Instant::now(), 0);
+            let (device, start, mut transfers) = (Device::default(), Instant::now(), 0);
             let mut leaders = leaders.chars().map(|id| NodeId::new(id.to_digit(10)?));
             let mut leader = None;
             device.is_persistent(GROUP, start);
@@ -219,19 +228,20 @@ mod tests {
                 leader = leaders.next().unwrap_or(leader);
                 device.record_leaders(now, |_| leader);
                 let is_damage = device.is_persistent(GROUP, now);
-                asked += device.record_leaders(now, |_| leader).len() * usize::from(!is_damage);
+                transfers += device.record_leaders(now, |_| leader).len() * usize::from(!is_damage);
                 is_damage
             });
-            assert_eq!((found, asked), (Some(damage), requests));
+            assert_eq!((found, transfers), (Some(damage), requests));
         }
     }
 
     #[test]
-    fn an_error_of_a_failing_device_passes_however_long_it_has_lasted() {
+    fn errors_of_a_failing_device_are_transient_and_never_damage() {
         let (device, start) = (Device::default(), Instant::now());
         device.is_persistent(GROUP, start);
         device.slow_polls.store(u16::MAX, Relaxed);
         let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
+        // `passes` means that the error is transient.
         assert!(error.passes() && !error.is_damage(), "{error}");
         assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
     }

@@ -1,11 +1,10 @@
-//! Integrity checks of one table or value file, which the LSM library omits. The *manifest* is the library's list of a tree's
-//! files.
+//! Checks the integrity of one file of an LSM tree, where the LSM library omits the check.
+//!
+//! The file is a table (a sorted file of the tree) or a value file (which holds long values). Both have this layout:
 //!
 //! ```text
-//! sections | table of contents | trailer: marks (6 bytes), then XXH3 u128, offset u64 and length u64 of the contents
+//! sections | table of contents | trailer: format (6 bytes), then XXH3 u128, offset u64 and length u64 of the contents
 //! ```
-//!
-//! *Tables* are the LSM tree's sorted files, and *value files* hold its long values.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -20,14 +19,15 @@ use super::storage_error;
 use crate::error::StoreError;
 
 const TRAILER_BYTES: usize = 38;
-/// The number of bytes at a file's end that hold its table of contents. That lists at most ten sections, of about 30 bytes each.
+/// The number of bytes that are read from a file's end. They include the table of contents, which has at most ten entries of about
+/// 30 bytes each.
 const TAIL_BYTES: u64 = 4096;
 /// The size of each read while a whole file is checked.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 /// The alignment of memory for a direct read.
 const PAGE_BYTES: usize = 4096;
 
-/// A file as the manifest lists it.
+/// A file that is listed in the manifest, the LSM library's list of a tree's files.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ListedFile {
     pub path: PathBuf,
@@ -36,8 +36,11 @@ pub(super) struct ListedFile {
 }
 
 impl ListedFile {
-    /// Verifies the table of contents. Otherwise: 1. a bit flips in its number of sections; 2. the library allocates for that
-    /// number before it verifies the checksum; 3. the allocation fails, which ends the process at each start.
+    /// Verifies the table of contents before the library reads it. This prevents the following failure:
+    ///
+    /// 1. A bit flips in the number of sections.
+    /// 2. The library allocates memory for that number before it verifies the checksum.
+    /// 3. The allocation fails, which ends the process at each start.
     pub fn check_tail(&self) -> Result<(), StoreError> {
         self.to_result(
             self.has_valid_tail(),

@@ -37,7 +37,8 @@ pub struct Access {
     roles: Roles,
     /// The names that may access the keys of all groups. `*` stands for every certificate that has no role.
     clients: Vec<String>,
-    /// Client names by the SHA-256 hash of their token. Hashing keeps the lookup time from revealing anything about a token.
+    /// The client of each token, by the token's SHA-256 hash. A token's client is represented like a certificate with that name.
+    /// Hashing keeps the lookup time from revealing anything about a token.
     tokens: BTreeMap<[u8; 32], ClientCertificate>,
 }
 

@@ -1,7 +1,10 @@
 //! Runs the leader of the directory, the group that lists the cluster's nodes and groups.
 //!
-//! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, calls and writes.
-//! An order is an operator's request to the directory.
+//! Every node reports to the leader, and receives a copy of the directory's records in return. The leader changes the records in
+//! periodic planning *rounds*, and on *orders*, which are requests from operators or nodes. [`Agent`] is this node's interface to
+//! the directory.
+//!
+//! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, network calls and writes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,13 +31,13 @@ use tonic::{Code, Status};
 use super::storage::Storage;
 use super::{Agent, READ_TIMEOUT, no_leader, now};
 
-/// How long the leader holds a node's report if it has no newer records for that node.
+/// How long the leader delays its response to a node's report while it has no newer records for that node.
 const LONG_POLL_TIME: Duration = Duration::from_secs(1);
-/// How long a change waits to reach all nodes that are up.
+/// How long the leader waits for a change to reach all nodes that are up.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a creation waits for the next of its groups to become active.
+/// How long the leader waits for each new group to become active.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a change waits until its group has logged it.
+/// How long the leader waits for a group to write a change to its own log.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -50,7 +53,7 @@ pub(super) struct Leader {
     round_requested: Notify,
 }
 
-/// Removes the leader from the agent however its task ends. That breaks the reference cycle between the two.
+/// Removes the leader from the agent when it is dropped, even on cancellation. That breaks the reference cycle between the two.
 struct LeadershipGuard<'a>(&'a Agent);
 
 impl Drop for LeadershipGuard<'_> {
@@ -98,11 +101,13 @@ impl Leader {
     /// Blocks the writes of earlier leaders, and loads the records from the directory's group.
     async fn begin(agent: &Arc<Agent>, group: GroupId, term: Term) -> Result<Arc<Self>, Status> {
         let storage = Storage::fence(Arc::clone(&agent.node.host), group).await?;
+        // The state machine starts from two versions of the records: those in the directory's group, and this node's whole copy.
         let log = storage.read().await?;
         let copy = agent.records().read().since(0);
         let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
+            // The random number tags this leader's writes, so that divergent histories can be detected.
             core: leader::Leader::new((group, term), rand::random(), Limits::default()).into(),
             storage: storage.into(),
             round_requested: Notify::new(),
@@ -111,8 +116,8 @@ impl Leader {
         Ok(leader)
     }
 
-    /// Returns the inputs of a step.
-    /// Callers take the view before they lock `core`, because a later copy of the records could seem to be ahead of the log.
+    /// Returns what the state machine needs to know for a step: the leadership, the version of the local records, and the clocks.
+    /// Callers take the view before they lock `core`. A copy of the records that is read later could seem to be ahead of the log.
     fn view(&self) -> Result<View, Status> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
@@ -180,6 +185,7 @@ impl Leader {
     /// Handles a node's report, and waits until there are newer records for the node or [`LONG_POLL_TIME`] has passed.
     /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
+        // `position` is the version of a copy of the records. An urgent report gets its response at once.
         let (copy, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
         if self.core.lock().on_report(report) {
             self.round_requested.notify_one();
@@ -197,15 +203,16 @@ impl Leader {
     }
 
     /// Runs [`Self::compare_records`] for these nodes concurrently, each with a timeout.
-    async fn notify(&self, nodes: Vec<NodeId>) {
+    async fn compare_with_all(&self, nodes: Vec<NodeId>) {
         let compare_records = |node| timeout(COMPARE_INTERVALS[1], self.compare_records(node));
         join_all(nodes.into_iter().map(compare_records)).await;
     }
 
     /// Compares a node's copy of the records with the local one. Newer records are applied here, and a node that is behind gets
-    /// all records. That is also how an adopted node learns that it is enrolled.
+    /// all records. That is also how a newly added node learns that it belongs to the directory.
     async fn compare_records(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
+        // The leader sends its own report, marked as urgent (`true`) so that the node responds at once.
         let response = match agent.report_to(node, agent.report(true).await).await {
             Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
             response => response?,
@@ -223,7 +230,7 @@ impl Leader {
     async fn keep_comparing_records(&self) {
         loop {
             let (nodes, interval) = self.core.lock().next_comparison(self.agent.node.about.node);
-            self.notify(nodes).await;
+            self.compare_with_all(nodes).await;
             sleep(interval).await;
         }
     }
@@ -241,6 +248,7 @@ impl Leader {
         }
         let mut outcome = Outcome::default();
         let mut changed = match order {
+            // A barrier only needs the leadership check above.
             Order::Barrier(_) => Changed::default(),
             Order::Survey(_) => {
                 outcome.survey = Some(self.survey());
@@ -271,13 +279,14 @@ impl Leader {
         Ok(outcome)
     }
 
-    /// Waits for the first reports of new nodes. A new leader waits for those of all nodes.
+    /// Waits until each new node has sent its first report. A new leader waits for a report from every node.
     async fn await_reports(&self) {
         while self.check_leadership().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Passes an order to the state machine, and writes the resulting change.
     async fn decide(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
         self.write(Input::Order(order.clone().into())).await
     }
@@ -355,16 +364,18 @@ impl Leader {
         Ok(changed)
     }
 
-    /// Enrols running nodes that already have groups, and waits for the records of those groups.
+    /// Adds running nodes that already have groups to the directory, and waits for the records of those groups.
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
+        // The search claims each node under this id for a few seconds, so that no other directory adopts it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
         let found = self.agent.find_nodes(Vec::new(), &request, claim).await?;
+        // `examine` checks whether the nodes can be adopted.
         let adoption = self.agent.examine(&found, request.is_dry_run)?;
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
             let unreported_nodes = leading::nodes_to_compare(self.core.lock().directory(), own);
-            drop(timeout(PROPAGATION_TIMEOUT, self.notify(unreported_nodes)).await);
+            drop(timeout(PROPAGATION_TIMEOUT, self.compare_with_all(unreported_nodes)).await);
             self.await_reports().await;
             self.agent.await_records(&found).await;
         }

@@ -1,8 +1,8 @@
-//! Runs the steward, the task that makes this node's replicas agree with the directory's records.
+//! Runs the steward, the task that reconciles this node's replicas with the cluster's records.
 //!
-//! The [decisions](multiraft_server_cluster::internal::steward) are made elsewhere. This file carries out their actions.
-//!
-//! The directory is the group that holds a record of each node and each group.
+//! The directory (the cluster's metadata group) has a record of each group's intended state. The steward compares each local
+//! replica with its record, and then creates, changes or deletes the replica. The cluster crate makes the
+//! [decisions](multiraft_server_cluster::internal::steward), and this file carries them out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,8 +47,8 @@ impl Replicas for Agent {
         self.node.host.supervision().is_outcast(group)
     }
 
-    /// Returns the name, the port and the fence that the replica has applied. After a fence, a group refuses its former name or all
-    /// clients.
+    /// Returns the group's name, port and fence, as the replica has applied them from its log. A fence is a log entry after which
+    /// the group refuses requests for its former name, or all requests.
     fn logged(&self, group: GroupId) -> Logged {
         let machine = self.node.host.machine();
         let port = machine
@@ -67,10 +67,12 @@ impl Replicas for Agent {
         self.node.events.connected().contains(&peer)
     }
 
+    /// Whether the node's health checks find the voter reachable and making progress.
     fn is_working(&self, group: GroupId, voter: NodeId) -> bool {
         self.node.gate.backend().verdicts().is_working(group, voter)
     }
 
+    /// Returns the bytes sent and the total bytes of the snapshot transfer to `peer`, if one is running.
     fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)> {
         let mut transfers = self.node.transport.transfers().into_iter();
         let transfer = transfers.find(|(it, _)| (it.group, it.to) == (group, peer));
@@ -79,14 +81,14 @@ impl Replicas for Agent {
 }
 
 impl Agent {
-    /// Returns the description of a replica that is reported to the directory.
+    /// Describes a local replica for this node's report to the directory. The protocol calls that description a "sighting".
     pub(super) fn sighting(&self, group: GroupId, membership: &Membership) -> Sighting {
         steward::sighting(group, membership, self.logged(group))
     }
 
     /// Calls `decide` with the steward's view: the current records and the local replicas.
     pub(super) fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
-        // The leader is checked first, so the records are at least as new as that leader has confirmed.
+        // The leader is looked up before the records are read. They are then at least as new as the copy that it has confirmed.
         let is_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
@@ -99,6 +101,7 @@ impl Agent {
     /// Starts a task for each group that differs from its record. Never returns.
     pub(super) async fn steward(self: Arc<Self>) {
         let (mut tasks, mut groups_with_task) = (JoinSet::new(), BTreeSet::new());
+        // The position is the generation and the revision of the records. `(0, 0)` precedes all changes.
         let (mut changes, mut last_seen_position, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
         changes.mark_changed();
@@ -115,7 +118,7 @@ impl Agent {
                     self.node.events.groups()
                 }
                 () = self.new_replicas.notified() => {
-                    // A short delay lets one scan cover many new replicas.
+                    // A short delay, five times the shortest pause between steps, lets one scan cover many new replicas.
                     next_scan = next_scan.min(Instant::now() + 5 * STEP_PAUSES[0]);
                     continue;
                 }
@@ -155,6 +158,7 @@ impl Agent {
         mut action: Action,
     ) -> Result<(), StdError> {
         let host = &self.node.host;
+        // Some actions need a confirmed leader. The task first asks for `Confirm`, and `Task::lead` then returns the real action.
         if matches!(action, Action::Confirm) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_TIMEOUT).await?;
@@ -168,6 +172,7 @@ impl Agent {
         match action {
             Action::Wait | Action::Confirm => {}
             Action::Bootstrap(initial_members) => {
+                // `founding` adds the current command format to the membership of a new group.
                 host.bootstrap(group, convert::founding(initial_members))
                     .await?;
             }
@@ -177,6 +182,7 @@ impl Agent {
             Action::Propose(command) => {
                 host.propose_within(group, command, READ_TIMEOUT).await?;
             }
+            // If the group refuses the change, the update in `refusal` is reported to the directory.
             Action::Change(change, refusal) => {
                 let changed =
                     timeout(2 * CONTACT_LIFETIME, host.change_membership(group, *change)).await?;
@@ -186,6 +192,7 @@ impl Agent {
             }
             Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
             Action::Publish(update) => self.publish(group, update),
+            // The replica stops, and keeps its data.
             Action::Stop => host.cast_out(group),
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::SetAside => {
@@ -195,7 +202,8 @@ impl Agent {
                 if matches!(next, Some(Action::SetAside)) {
                     host.discard(group);
                 }
-                sleep(STEP_PAUSES[1]).await; // the shard discards at its next tick
+                // The pause lets the engine discard the replica, which happens at its next tick.
+                sleep(STEP_PAUSES[1]).await;
             }
             Action::Discard => host.discard(group),
         }

@@ -1,6 +1,6 @@
 //! Merges the three sources of `serve`'s settings: flags, environment variables and the configuration file.
 //!
-//! Each flag has a variable, and a field of the same name in the file.
+//! Each flag has an environment variable, and a field of the same name in the file.
 //! The file's values become flags, so that one parser checks all three sources.
 
 use std::ffi::{OsStr, OsString};
@@ -43,12 +43,13 @@ pub struct Given(ArgMatches);
 pub struct Settings {
     /// The node's configuration.
     pub config: Config,
-    /// The node's further settings. `Node::start_tuned` takes them together with `config`.
+    /// The settings that are not part of `config`. `Node::start_tuned` takes both.
     pub tuning: Tuning,
     /// The logging settings of the process.
     pub logging: LoggingArgs,
     /// Fields of the file that a flag or the environment overrides.
     pub overridden: Vec<String>,
+    /// All settings with their sources, one for each flag.
     rows: Vec<Setting>,
 }
 
@@ -68,7 +69,8 @@ enum Source {
     Default,
 }
 
-/// Adds all flags of `serve` to a command. [`ServeArgs`] is public and exhaustive, so newer flags are in separate structs.
+/// Adds all flags of `serve` to a command. Newer flags are in separate structs, because a new field in the public [`ServeArgs`]
+/// would break its users.
 pub(super) fn with_all_flags(command: Command) -> Command {
     let cluster = BackupArgs::augment_args(ClusterArgs::augment_args(Command::new("cluster")));
     let cluster = cluster
@@ -77,9 +79,10 @@ pub(super) fn with_all_flags(command: Command) -> Command {
     ServeArgs::augment_args(command).args(cluster)
 }
 
-/// Returns a `--node` flag with the value of `--seat` (a machine's fixed number), as a provisional id. The node finds its real id
-/// when it starts.
-fn node_of_seat(rows: &[Setting]) -> Result<Option<OsString>, ConfigError> {
+/// Returns a provisional `--node` flag if `--seat` is given, so that the settings have a node id.
+///
+/// A seat is a machine's fixed number, under which each new disk gets a new node id. The node finds its real id when it starts.
+fn provisional_node_flag(rows: &[Setting]) -> Result<Option<OsString>, ConfigError> {
     let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
     match (value("seat"), value("node")) {
         (Some(_), Some(_)) => Err(ConfigError::Flags(
@@ -91,8 +94,8 @@ fn node_of_seat(rows: &[Setting]) -> Result<Option<OsString>, ConfigError> {
 
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
-        // `load` checks which flags require or exclude each other. It also knows the file's values, and ignores switches that are
-        // off.
+        // This first parse does not check which flags require or exclude each other. `load` does that later, when the file's values
+        // are known and the boolean flags that are off have been dropped.
         with_usual_spellings(with_all_flags(command)).mut_args(|flag| {
             flag.required(false)
                 .requires(Resettable::Reset)
@@ -136,12 +139,13 @@ impl Given {
             self.row(flag, in_file)
         });
         let mut rows: Vec<_> = rows.collect();
+        // The merged settings are parsed again as one command line. They already include the environment's values.
         let parsed = command
             .mut_args(|flag| flag.env(None))
             .try_get_matches_from(
                 rows.iter()
                     .flat_map(Setting::to_arguments)
-                    .chain(node_of_seat(&rows)?),
+                    .chain(provisional_node_flag(&rows)?),
             );
         let (args, cluster, backup) = parsed
             .and_then(|matches| {
@@ -199,7 +203,7 @@ impl Given {
         let id = flag.get_id().as_str();
         let given = self.0.get_raw(id).into_iter().flatten();
         let given: Vec<_> = given.map(OsStr::to_owned).collect();
-        // An empty variable leaves a switch unset, as in etcd.
+        // An empty environment variable leaves a boolean flag (a "switch") unset, as in etcd.
         let is_unset = is_switch(flag) && given.iter().all(|value| value.is_empty());
         let (source, values) = match (self.0.value_source(id), in_file) {
             (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
@@ -233,7 +237,8 @@ fn canonical(flag: &Arg, value: OsString) -> OsString {
     }
 }
 
-/// Rejects an advertised URL whose scheme contradicts the port's TLS settings. The node would advertise the other scheme.
+/// Rejects an advertised URL whose scheme contradicts the port's TLS settings. Otherwise the node would advertise a different
+/// scheme than the operator has written.
 fn check_schemes(rows: &[Setting], config: &Config) -> Result<(), ConfigError> {
     let has_peer_tls = matches!(config.peers, PeerIdentity::Certificates(_));
     for (flag, has_tls) in [
@@ -279,7 +284,7 @@ impl Setting {
         };
         match self.source {
             Source::Default => Vec::new(),
-            // An empty list of operators must not restore the default. It becomes an empty value, which validation rejects.
+            // An empty list, such as `operator = []`, must not restore the default. It becomes an empty value, which is rejected.
             _ if self.values.is_empty() && !self.flag.get_default_values().is_empty() => {
                 argument(&OsString::new()).into_iter().collect()
             }
@@ -289,6 +294,7 @@ impl Setting {
         }
     }
 
+    /// Returns the value as it is written in a configuration file.
     fn toml(&self) -> Option<toml::Value> {
         let mut values = self.values.iter().map(|value| {
             let text = value.to_string_lossy();

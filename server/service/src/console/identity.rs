@@ -1,10 +1,11 @@
 //! Finds conflicts that no single node can see: members that disagree about a group's identity, and groups that share a name.
 //!
-//! A group has no identifier beyond its id, so a second group that was created under that id is recognised by its membership.
-//! Each rule compares replicas only as far as they have applied the log. A lagging replica is therefore no conflict.
+//! An operator can create a second group under an id that is already in use, for example after wiping a disk. A group has no other
+//! identifier, so the two can be told apart only by their memberships. Each node therefore reports the membership of each replica,
+//! with each member's *incarnation*: the random id of its data directory. Replicas with the same membership are reported together,
+//! in one [`Roster`].
 //!
-//! An incarnation is the random id of a node's data directory. A roster is a set of members with their incarnations, together with
-//! the reporting node's replicas that have this membership.
+//! Each rule compares replicas only as far as they have applied the log, so a lagging replica is not reported as a conflict.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +42,7 @@ impl Conflict {
 
 /// Describes this node's replicas. A joining or failed replica is left out, because it has no membership from its own log.
 pub(super) async fn report(node: &NodeParts) -> Identities {
+    // The key is a membership: each member's node id and incarnation. An incarnation of 0 is not known yet.
     let mut rosters = BTreeMap::<Vec<(u32, u64)>, Vec<ReplicaIdentity>>::new();
     for status in node.host.status(&[]).await {
         if status.is_joining || status.failure.is_some() {
@@ -82,18 +84,18 @@ struct Replica<'a> {
 }
 
 impl Replica<'_> {
-    /// Whether this replica has applied the entry that gave the other one its membership.
+    /// Whether this replica has applied the log up to the index of the other replica's membership.
     fn has_applied_membership_of(&self, other: &Self) -> bool {
         self.identity.applied_index >= other.identity.membership_index
     }
 
-    /// Whether the other node runs this group with a data directory that this replica's log never admitted.
+    /// Whether the other node's incarnation differs from the one in this replica's membership.
     fn has_other_incarnation_of(&self, other: &Self) -> bool {
         let admitted = self.roster.members.get(&other.node).copied().unwrap_or(0);
         self.has_applied_membership_of(other) && admitted != 0 && admitted != other.incarnation
     }
 
-    /// Whether a majority of its members reports this replica's membership. A deposed leader has no such majority.
+    /// Whether a majority of the members report the same membership as this replica. A deposed leader has no such majority.
     fn has_majority(&self, all: &[Self]) -> bool {
         let members = &self.roster.members;
         let agree =
@@ -101,7 +103,7 @@ impl Replica<'_> {
         2 * all.iter().filter(agree).count() > members.len()
     }
 
-    /// Whether both replicas are leaders, and the other one has a majority although this replica's membership does not list it.
+    /// Whether both replicas are leaders, and the other one has a majority but is not a member in this replica's view.
     fn has_competing_leader(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
         both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
@@ -158,6 +160,7 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
         }));
     }
     for (name, groups_with_name) in names {
+        // The pattern matches two or more groups.
         if let [_, .., last] = groups_with_name[..] {
             let nodes = groups[&last].iter().map(|replica| replica.node).collect();
             found.push(Conflict::Name {
@@ -170,7 +173,8 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
     found
 }
 
-/// Returns the name at the replica that has applied the most. A lagging replica may have a former name, and a witness has none.
+/// Returns the group's name according to the replica with the highest applied index. A lagging replica may have a former name, and
+/// a witness (a voter without data) has none.
 fn newest_name<'a>(replicas: &[Replica<'a>]) -> &'a str {
     let identities = replicas.iter().map(|replica| replica.identity);
     let named = identities.filter(|identity| !identity.name.is_empty());
@@ -183,9 +187,11 @@ fn newest_name<'a>(replicas: &[Replica<'a>]) -> &'a str {
 mod tests {
     use super::*;
 
-    /// Members with their incarnations, the index of that membership, the applied index, and whether the replica leads.
+    /// A replica's state: its members as (node id, incarnation), the index of that membership, its applied index, and whether it
+    /// leads.
     type View<'a> = (&'a [(u32, u64)], u64, u64, bool);
 
+    /// Builds the report of a node. Each replica is given as its group id, its group's name and its state.
     fn report(incarnation: u64, replicas: &[(u32, &str, View)]) -> Identities {
         let roster =
             |&(group_id, name, (members, membership_index, applied_index, is_leader)): &(
@@ -209,11 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn replicas_conflict_only_where_one_log_cannot_explain_both() {
+    fn replicas_conflict_only_if_their_memberships_cannot_come_from_one_log() {
+        // Node 2 has rejoined with a new data directory, so its incarnation has changed from 21 to 20.
         let (now, before) = (
             &[(1, 10), (2, 20), (3, 30)][..],
             &[(1, 10), (2, 21), (3, 30)][..],
         );
+        // Each case has a name, the replicas on nodes 1 and 2, and whether they conflict.
         let cases: [(&str, View, View, bool); 8] = [
             ("equal", (now, 2, 9, true), (now, 2, 5, false), false),
             (

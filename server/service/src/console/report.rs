@@ -1,6 +1,7 @@
-//! Builds this node's reports for a console, which may run on this node or on a peer.
+//! Builds this node's reports for the web console, which may run on this node or on a peer.
 //!
-//! The directory is the group that holds a record of each node and each group. A node with a record is enrolled.
+//! A cluster may have a *directory*, the group that holds a record of each node and each group. A node with such a record is
+//! *enrolled*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,6 +76,7 @@ impl Reporter {
         }
     }
 
+    /// Returns the node's parts. `host` is the Raft engine, `gate` admits client requests, and `events` tracks replica states.
     pub fn node(&self) -> &NodeParts {
         &self.operations.node
     }
@@ -115,13 +117,16 @@ impl Reporter {
             gate,
             ..
         } = self.node();
-        // The verdicts are the current conclusions of the node's health checks.
+        // `judge` runs the node's health checks, and returns their conclusions.
         let verdicts = self.node().judge();
+        // `survey` summarises the Raft state of each group, sorted by id.
         let summaries = host.survey(&events.connected()).await;
         let mut groups: Vec<_> = summaries
             .iter()
             .map(|summary| (summary.group.0, health(summary)))
             .collect();
+        // The second survey adds the state machine's problems: a CORRUPT alarm, or a nearly full quota. A group is "without room"
+        // if its quorum needs a voter whose disk is too full for new data.
         let mut without_room = Vec::new();
         for (group, bytes, is_corrupt) in host.machine().survey() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
@@ -145,6 +150,7 @@ impl Reporter {
             .take(MAX_NAMES)
             .filter_map(|&(id, _)| Some((id, host.machine().name(GroupId(id))?)))
             .collect();
+        // This is the time on which the node and its peers agree, in seconds since 1970.
         let now = clock::agreed().as_secs().cast_signed();
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.operations.log_status(&*self.cached_log_space().await);
@@ -157,7 +163,7 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
-        let tenants = summaries
+        let counted = summaries
             .iter()
             .filter(|it| self.is_counted_group(it.group));
         let expiry = self.node().expiries().into_iter().flatten().min();
@@ -166,13 +172,13 @@ impl Reporter {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             condition: NodeCondition::from(verdicts.condition()).into(),
-            groups: count(tenants.clone().count()),
+            groups: count(counted.clone().count()),
             leads: count(
-                tenants
+                counted
                     .filter(|summary| summary.leader == Some(about.node))
                     .count(),
             ),
-            cores: self.history.0.lock().1,
+            cores: self.history.0.lock().1, // the CPU cores used in the last sampling period
             memory_bytes: process::resident_bytes().unwrap_or_default(),
             memory_shortage: self.memory_shortage(),
             log: Some(space),
@@ -187,6 +193,7 @@ impl Reporter {
                 .map(|peer| peer.get())
                 .collect(),
             failing: failing.collect(),
+            // A withdrawn replica has its data, but must not serve.
             conflicting_replicas: count(events.count_withdrawn(Withdrawal::Conflict)),
             rolled_back_replicas: count(events.count_withdrawn(Withdrawal::RolledBack)),
             has_conflicting_records: gate.backend().records().is_in_conflict(),
@@ -194,7 +201,7 @@ impl Reporter {
             backup: self.operations.shipper.as_ref().map(|it| it.status()),
             ..Node::default()
         };
-        // A missing replica counts like one that is cut off.
+        // A replica that the directory lists for this node, but that does not exist here, is reported as leaderless.
         groups.extend(missing.iter().map(|group| (group.0, Health::NoLeader)));
         groups.sort();
         Report {
@@ -210,6 +217,8 @@ impl Reporter {
         }
     }
 
+    /// Returns a warning if the groups' key indexes approach this node's memory limit. It names the group with the largest index,
+    /// and counts the groups that may no longer grow.
     fn memory_shortage(&self) -> Option<MemoryShortage> {
         let verdict = self.node().gate.admission.growth.own();
         let largest = verdict.warning?;
@@ -245,6 +254,7 @@ impl Reporter {
         self.log.get(LOG_CACHE_TIME, self.node().log_space()).await
     }
 
+    /// Returns the node's recent activity: sampled metrics, the busiest groups, the latest events and slow requests.
     fn activity(&self) -> Activity {
         let NodeParts {
             about,
@@ -357,7 +367,8 @@ impl Reporter {
         if gate.backend().check_local(group).is_err() {
             return Ok(Some(replica));
         }
-        // The timeout ensures that a group that is busy or being loaded is still reported.
+        // The query may block while the group is busy or being loaded. After the timeout, the replica is reported without its
+        // revision and leases.
         let size_query = gate.ask(group, move |machine| {
             Ok((
                 machine.size(group)?,
@@ -391,6 +402,7 @@ impl Reporter {
         if from != self.node().about.node {
             let backend = self.node().gate.backend();
             let is_member = |group| backend.is_member(GroupId(group), from.get().into());
+            // Any peer may drain this node, which transfers its leaderships. An action on a group needs a member of that group.
             let is_allowed = match action {
                 Action::Drain(_) => self.node().transport.peers().contains_key(&from),
                 Action::Snapshot(request) => is_member(request.group_id),
@@ -427,6 +439,7 @@ impl Reporter {
     }
 }
 
+/// Rates a group by its most serious Raft problem. `is_complete` means that all members are reachable.
 fn health(summary: &GroupSummary) -> Health {
     if summary.leader.is_none() || !summary.has_quorum {
         Health::NoLeader

@@ -14,10 +14,13 @@ use crate::groups::{Backend, convert};
 impl Operations {
     /// Names a group through its log, so that each member stores the name with the group's state.
     /// If the cluster has a directory (the group that lists all groups), the group's record there is updated first.
+    ///
+    /// `replaces` is the name that the caller expects the group to have now. It guards against a concurrent rename.
     pub async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;
         let backend = self.node.gate.backend();
+        // An enrolled node belongs to a cluster with a directory.
         if self.agent.is_enrolled() {
             let recorded = (backend.catalog().group(group.0)).map(|record| record.name.clone());
             if recorded.is_some_and(|recorded| recorded != replaces && recorded != name) {

@@ -11,13 +11,16 @@ use crate::groups::convert;
 use crate::telemetry::process::files_for_clients;
 
 impl Operations {
-    /// Sets a group's port in its record in the directory, the group that lists all groups.
-    /// Without a directory it uses the group's log, so that each member stores the port with the group's state.
+    /// Sets a group's port. Port 0 removes it.
+    ///
+    /// A cluster with a directory (the group that lists all groups) stores the port in the group's record there. Otherwise the
+    /// change goes through the group's log, so that each member stores the port with the group's state.
     pub async fn set_port(&self, request: SetGroupPortRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let port = u16::try_from(request.port).map_err(|_| {
             Status::invalid_argument(format!("port {} is outside 1..=65535", request.port))
         })?;
+        // A linearizable read barrier (`false` means not serializable) brings the local replica up to date.
         self.node.gate.barrier(group, false).await?;
         let ports = self.node.gate.backend().ports();
         if ports.get(&group).copied().unwrap_or(0) == port {
@@ -31,6 +34,7 @@ impl Operations {
         if port != 0 {
             self.try_port(port).await?;
         }
+        // An enrolled node belongs to a cluster with a directory.
         if self.agent.is_enrolled() {
             let request = UpdateGroupRequest {
                 policy: Some(Policy {
@@ -46,7 +50,8 @@ impl Operations {
         self.node.gate.change_options(group, change).await.map(drop)
     }
 
-    /// Refuses a port that this node cannot open. Groups' ports may use at most half of the file descriptors for clients.
+    /// Fails if this node cannot open the port. Group ports may use at most half of the file descriptors that are set aside for
+    /// clients.
     pub(super) async fn try_port(&self, port: u16) -> Result<(), Status> {
         let (backend, max_ports) = (self.node.gate.backend(), files_for_clients() / 2);
         if backend.ports().len() >= max_ports {

@@ -93,10 +93,11 @@ fn table_text(rows: &[Row]) -> String {
             quota,
         ]);
     }
+    // If the table is too wide for the terminal, its optional columns are hidden.
     fitted(table, &OPTIONAL_IN_LIST)
 }
 
-/// Formats the group's state. The planner never moves a pinned group. A purged group is deleted, and its data is erased.
+/// Formats the group's state. A "pinned" group is never moved automatically. A "purged" group is deleted, and its data is erased.
 fn state_text(record: &GroupRecord) -> String {
     match record.state() {
         State::Creating => "creating".to_owned(),

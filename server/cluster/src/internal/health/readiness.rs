@@ -3,12 +3,13 @@
 //! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
 //! then take no writes until it has caught up. Time alone therefore never makes a node ready.
 //!
-//! A seat is a machine's fixed number, under which each new disk gets a new node id. After a seat has lost its disk, its groups
-//! are a voter short until they have replaced the former id. The node is not ready before that. `docs/internals/cluster.md#seats`
-//! lists all cases in which a seat waits.
+//! A machine can have a fixed number, its *seat*. A new disk in that seat gets a new node id. After a disk is lost, its groups lack
+//! a voter until they have replaced the former id. The seat is then *healed*, and only then is the node ready.
+//! `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
 //!
-//! A leader admits a replica by confirming that it is a member. An enrolled node is one that the cluster's directory (its
-//! metadata group) has recorded with its disk.
+//! A node must also prove that it has the disk that its peers know. It does so by being *enrolled*: the cluster's directory (its
+//! metadata group) has recorded the node with its disk. Without a directory, the leader of each group must *admit* the local
+//! replica, which confirms it as a member.
 
 use std::fmt;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use crate::internal::seats::Unhealed;
 
 /// How long a node that serves other groups waits for a replica that cannot catch up.
 const STARTUP_GRACE_TIME: Duration = Duration::from_secs(120);
-/// How long the event `member_ready` waits for a first response from the group. It exceeds the transport's interval between two
-/// dials.
+/// How long a replica waits for a first response from its group before it sends the event `member_ready` anyway. The time exceeds
+/// the transport's interval between two connection attempts.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a node is not ready. Its text is the body of `/readyz`.
@@ -34,7 +35,8 @@ pub enum Unready {
     Unusable(&'static str),
     /// The cluster has not yet repaired the loss of this seat's disk.
     Unhealed(Unhealed),
-    /// Replicas have their data but must not serve. Holds the most serious reason, its first group, and its number of groups.
+    /// Some replicas have their data, but must not serve. The fields are the most serious reason, the first group with that reason,
+    /// and the number of such groups.
     Withdrawn(Withdrawal, GroupId, usize),
     /// Peers have a divergent history of the directory's records.
     ConflictingRecords,
@@ -43,6 +45,7 @@ pub enum Unready {
     NotAdmitted(GroupId),
 }
 
+/// The state that the readiness check keeps between its steps.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
     started_at: Option<Duration>,
@@ -50,7 +53,7 @@ pub(super) struct Readiness {
     behind: Vec<GroupId>,
     /// The last time at which a replica in `behind` had a leader, and the disk space to catch up.
     could_catch_up_at: Duration,
-    /// Whether the seat's check has passed for good.
+    /// Whether the seat is known to be healed. It is not checked again after that.
     is_healed: bool,
     /// The time since which each replica has waited for its admission.
     unadmitted: FirstSeenTimes<GroupId>,
@@ -96,8 +99,8 @@ impl Readiness {
     fn check_seat(&mut self, context: StepContext) -> Result<(), Unhealed> {
         if !self.is_healed {
             context.observed.lookups.check_seat()?;
-            // The result is final only with a current copy of the records. The copy on an earlier disk lacks the seat's later
-            // ids.
+            // The result is final only if the directory's leader has confirmed the local records. An old disk has old records,
+            // which lack the node ids that the seat has had since.
             self.is_healed = context.observed.enrolment == Enrolment::Confirmed;
         }
         Ok(())
@@ -120,6 +123,7 @@ impl Readiness {
         };
         self.behind.retain(|group| {
             let replica = lookups.replica(*group);
+            // `Puts` means that the disk has space for all kinds of writes.
             let has_space = context.observed.disk.free_space == FreeSpace::Puts;
             if is_behind(replica) && has_remote_leader(replica) && has_space {
                 self.could_catch_up_at = context.now;
@@ -137,8 +141,8 @@ impl Readiness {
         }
     }
 
-    /// Returns a group whose leader must admit its replica before this node is ready. A new group does not count at first,
-    /// because it must not take a serving node out of its load balancer.
+    /// Returns a group whose leader must admit the local replica before this node is ready. A newly created group is ignored for a
+    /// while, because it must not take a serving node out of its load balancer.
     fn group_awaiting_admission(&self, context: StepContext) -> Option<GroupId> {
         if context.observed.enrolment != Enrolment::None {
             // The enrolment proves that the node has the disk that its peers know.
@@ -147,16 +151,17 @@ impl Readiness {
         let unsettled = &context.observed.unsettled;
         let blocking = unsettled.unadmitted.iter().find(|(group, admission)| {
             let is_overdue = self.unadmitted.age(context.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
-            // A withheld replica has not been announced to watchers as ready yet.
+            // "Withheld" means that the replica has not sent the event `member_ready` yet.
             let is_withheld = **admission == Admission::Withheld;
+            // If no leader has admitted any replica of this node, every waiting replica blocks readiness.
             !unsettled.has_admitted
                 || (is_withheld && (self.is_starting(context.now) || is_overdue))
         });
         blocking.map(|(group, _)| *group)
     }
 
-    /// Announces the replicas that have waited too long for a leader. A controller may wait for the `member_ready` of one initial
-    /// member before it bootstraps the next.
+    /// Returns the action that sends `member_ready` for the replicas that have waited too long for a leader. An external controller
+    /// may wait for that event from one initial member before it starts the next, so no leader could be elected without it.
     fn announce_leaderless(&self, context: StepContext) -> Option<Action> {
         let leaderless: Vec<_> = self
             .unadmitted
@@ -165,11 +170,13 @@ impl Readiness {
             .filter(|group| context.observed.unsettled.unadmitted[group] == Admission::Withheld)
             .filter(|group| context.observed.lookups.replica(*group).leader.is_none())
             .collect();
+        // A node is "shut out" if its peers refuse its connections.
         let may_announce = context.observed.has_started && !context.observed.is_shut_out;
         (may_announce && !leaderless.is_empty()).then_some(Action::Announce(leaderless))
     }
 }
 
+/// Whether a replica still has to catch up. A witness stores no data, so it only needs to know a leader.
 fn is_behind(replica: Replica) -> bool {
     match replica.standing {
         Standing::Absent | Standing::Current => false,

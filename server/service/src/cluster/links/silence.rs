@@ -1,7 +1,8 @@
-//! A stream wrapper that detects when the peer of a tunnel stops sending.
+//! A stream wrapper that detects when the peer of a tunnel (a connection that carries calls between two nodes) stops sending.
 //!
 //! The peer acknowledges pings, so a healthy tunnel is never silent for long. Any received byte counts, because a ping may wait
-//! behind much data on a slow link. Silence is counted in ticks, so a pause of this process does not count against the peer.
+//! behind much data on a slow link. Silence is counted in timer ticks, and missed ticks are not made up. A pause of this process
+//! therefore does not count as silence of the peer.
 
 use std::io;
 use std::pin::Pin;

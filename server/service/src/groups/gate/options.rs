@@ -1,5 +1,7 @@
-//! Proposes commands of a newer format (version of their encoding), such as changes of a group's options. All members must support
-//! that format first.
+//! Changes a group's options, and waits until a group supports a command format.
+//!
+//! A command format is a version of the encoding of log entries. A command may be proposed only after all members support its
+//! format, because an older member would halt at the entry.
 
 use std::time::Duration;
 
@@ -42,12 +44,13 @@ impl<B: Backend> Gate<B> {
         group: GroupId,
         change: OptionChange,
     ) -> Result<Response, Status> {
-        // The "ticket" is the permit of the group's rate limit.
+        // `ticket` waits for the group's rate limit. The request is charged with a size of 0 bytes.
         let permit = self
             .ticket(group, &Credentials::None, Kind::Write("Maintenance"), 0)
             .await?;
         // Options exist since command format 2.
         self.await_format(group, 2).await?;
+        // The group must stay in memory until the entry is applied. Otherwise the proposal returns no outcome.
         let _pin = self.load(group).await;
         let outcome = self
             .backend

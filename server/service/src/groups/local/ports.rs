@@ -8,20 +8,23 @@ use tokio::net::TcpListener;
 
 use super::HostBackend;
 
-/// The address at which a group's port is served, or why it is not.
+/// The state of a group's port: `Ok` with the address at which it is served, or `Err` with the reason why it is not.
 pub(crate) type PortState = Result<String, String>;
 
 /// The settings and the state of the groups' ports on this node.
 pub(super) struct Ports {
+    /// The host on which the ports are opened.
     pub host: String,
     /// The value of `--group-port-offset`.
     pub offset: u16,
+    /// The state of each port, by group and port number.
     pub states: Mutex<BTreeMap<(GroupId, u16), PortState>>,
 }
 
 impl HostBackend {
     /// Returns the groups' ports that this node should serve.
     pub(crate) fn ports(&self) -> BTreeMap<GroupId, u16> {
+        // A port is set either in the group's own state, or in the cluster's record of the group. `Records::ports` merges the two.
         let ports_in_replicas = self.host.machine().ports().borrow().clone();
         self.records.ports(self.node_info.node, ports_in_replicas)
     }
@@ -44,7 +47,8 @@ impl HostBackend {
         shifted.ok_or_else(|| format!("port {port} plus --group-port-offset exceeds 65535"))
     }
 
-    /// Returns the state of a group's port. `None` if the group does not have this port, or has only just got it.
+    /// Returns the state of a group's port. Returns `None` if the group does not have this port, or if the port is so new that the
+    /// node has not tried to open it yet.
     pub(crate) fn port_state(&self, group: GroupId, port: u16) -> Option<PortState> {
         self.ports.states.lock().get(&(group, port)).cloned()
     }

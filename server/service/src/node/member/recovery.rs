@@ -1,4 +1,6 @@
-//! etcd's two ways of disaster recovery: all members start from one restored database, or one member continues alone.
+//! Implements etcd's two disaster recovery procedures for a node that runs as an etcd member.
+//!
+//! Either all members start from one restored database, or one member continues alone (`--force-new-cluster`).
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,6 +30,8 @@ impl SnapshotView for Database {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         let file = File::open(&self.0)?;
         let bytes = file.metadata()?.len();
+        // All members must start with the same state. The key that signs auth tokens is therefore a placeholder, which a log entry
+        // replaces later.
         backup::restore((file, bytes), BLANK_TOKEN_KEY, out).map(drop)
     }
 }
@@ -68,6 +72,7 @@ impl Node {
         members: Membership,
         database: PathBuf,
     ) -> Result<(), Status> {
+        // `founding` adds the current command format to the membership. `BEGINNING` is the index and term of the first snapshot.
         let (members, state) = (convert::founding(members), Box::new(Database(database)));
         let imported =
             self.parts
@@ -78,7 +83,7 @@ impl Node {
             .map_err(|error| convert::import_status(&error))
     }
 
-    /// Removes all other members, and then admits peers.
+    /// Makes this node the group's only member, and then allows connections to peers.
     ///
     /// The node must have started without connections to its peers.
     /// Otherwise a running leader would prevent the recovery, or be deposed by a copy of a member.
@@ -108,6 +113,7 @@ impl Node {
                     None => break,
                 }
             } else if !has_started_recovery {
+                // `seen` is a fingerprint of the replica's state. The recovery is refused if that state has changed since.
                 match host
                     .recover(group, BTreeSet::from([own]), status.seen)
                     .await

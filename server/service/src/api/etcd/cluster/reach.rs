@@ -1,8 +1,11 @@
 //! Builds the address at which a client reaches its group on another node.
 //!
-//! A client may replace its endpoints with those of `MemberList` (`Sync` of etcd's Go client), so each address must select the
-//! client's group on the node that it leads to. Otherwise: 1. a client connects to `g7.localhost`; 2. it is given an IP address;
-//! 3. its next write goes into the default group.
+//! A client may replace its endpoints with those of `MemberList`, as `Sync` of etcd's Go client does. Each listed address must
+//! therefore select the client's group on that member. Otherwise:
+//!
+//! 1. A client selects group 7 by connecting to `g7.localhost`.
+//! 2. `MemberList` gives it a plain IP address.
+//! 3. Its next write goes into the default group.
 //!
 //! `MemberList` therefore builds each URL from the way in which the client selected its group:
 //!
@@ -13,9 +16,10 @@
 //! | Default | The advertised address, or `gID.D` or `NAME.D` if the member has another `--default-group` |
 //! | A host name `LABEL.DOMAIN` | `LABEL.D` |
 //!
-//! `D` is the first of these that is a group domain of that member: its `--api-advertise` host, the client's domain,
-//! `localhost` if its address is loopback, any other of its domains. The queried node lists itself under the address that the
-//! client used, unless that address is another member's.
+//! `D` is one of the member's *group domains*, the DNS suffixes below which a host name selects a group. The order of preference
+//! is: the member's `--api-advertise` host, the client's domain, `localhost` if the member has a loopback address, any other.
+//!
+//! The queried node lists itself under the address that the client used, unless that address is another member's.
 
 use std::net::IpAddr;
 
@@ -24,12 +28,12 @@ use multiraft_server_client::GroupRef;
 
 use crate::groups::local::addresses::client_address;
 
-/// The group domain that every node has. A group domain is a DNS suffix below which a host name selects a group.
+/// The group domain that every node has.
 const LOCALHOST: &str = "localhost";
 
 /// How a client has selected its group.
 pub(super) enum GroupSelection {
-    /// By metadata or by its certificate, which it also sends to other nodes.
+    /// By metadata or by its certificate. The client sends both to other nodes too, so any address works.
     Explicit,
     /// By default: the client selected nothing, and uses this default group.
     Default(GroupRef),
@@ -37,9 +41,9 @@ pub(super) enum GroupSelection {
     Port(Option<u16>),
     /// By a host name.
     Host {
-        /// `orders` of `orders.example.com`.
+        /// The first label of the host name: `orders` in `orders.example.com`.
         label: String,
-        /// `example.com`, or `None` if the domain is the queried node's own host name.
+        /// The rest of the host name, here `example.com`. `None` if that is the queried node's own host name.
         shared_domain: Option<String>,
     },
 }
@@ -50,7 +54,7 @@ impl GroupSelection {
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
         let (label, shared_domain) = match self {
-            // The peer reports another default group id, so a host name must select the group.
+            // The peer has another default group, so a host name must select the client's group. An id of 0 means none is reported.
             Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
                 (format!("g{group}"), None)
             }
@@ -96,13 +100,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_chooses_the_clients_group_or_is_left_out() {
+    fn a_peer_address_is_returned_only_if_it_selects_the_clients_group() {
         let host = |shared_domain: Option<&str>| GroupSelection::Host {
             label: "orders".to_owned(),
             shared_domain: shared_domain.map(str::to_owned),
         };
         let default = |group: u32| GroupSelection::Default(GroupRef::from(group));
         let all = Some("all.test");
+        // Each case has the client's selection, the peer's host, its group domains, and the expected address. The peer has API
+        // port 7, default group 1 and port offset 2.
         for (selection, peer, domains, want) in [
             (GroupSelection::Explicit, "10.0.0.2", "", Some("10.0.0.2:7")),
             (default(1), "two.test", "two.test", Some("two.test:7")),

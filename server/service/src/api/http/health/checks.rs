@@ -1,4 +1,4 @@
-//! The named checks below `/livez` and `/readyz`, with etcd's `exclude` and `verbose`.
+//! Serves the named health checks below `/livez` and `/readyz`, with etcd's query parameters `exclude` and `verbose`.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -13,7 +13,7 @@ use crate::groups::gate::Gate;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// The node needs no restart. The check passes without a group, and while the group awaits its state.
+    /// The node needs no restart. The check also passes if the group is absent, or if its replica has no state yet.
     Alive,
     /// The group has no CORRUPT alarm.
     Intact,
@@ -78,7 +78,7 @@ pub(in crate::api::http) async fn page<B: Backend>(
     for (page_name, name, check) in CHECKS {
         let is_selected_by_name = path.split_once('/') == Some((page_name, name));
         is_known_path |= is_selected_by_name || path == page_name;
-        // Under `multiraft serve`, learners are permanent members that serve clients, so they count as ready.
+        // A node that does not run as an etcd member skips the voter check. Its learners are permanent members that serve clients.
         let is_excluded = query.has_pair(&format!("exclude={name}"))
             || (check == Check::Voter && gate.mode().member().is_none());
         if is_selected_by_name || (path == page_name && !is_excluded) {
