@@ -25,10 +25,10 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
 /// The subcommands of `multiraft bench`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BenchSubcommand {
-    /// The benchmarks that connect to a running cluster.
+    // Further benchmarks, such as `fsync` and `kv`. Some of them connect to an endpoint.
     #[command(flatten)]
     Workload(internal::Command<ConnectionArgs>),
-    /// The benchmarks that need no running cluster.
+    // The benchmarks of the log and of groups, which run entirely in this process.
     #[command(flatten)]
     Offline(BenchCommand),
 }
