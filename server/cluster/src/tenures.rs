@@ -34,8 +34,8 @@ fn differ(one: u64, other: u64) -> bool {
     one != 0 && other != 0 && one != other
 }
 
-/// Tags the batches of records that a leader is about to write with its tenure `id`. `catalog` is the state before those batches.
-/// A tenure's first batch also gets the directory's own record, with the extended list of tenures.
+/// Tags the batches that follow `catalog` with the tenure `id`. A tenure's first batch also gets the directory's own record, with
+/// the extended list of tenures. The batches are the records that the leader is about to write.
 pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
     let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
