@@ -1,6 +1,7 @@
 //! Runs `multiraft dev`: a whole cluster in this process, for experiments. The nodes use real files and real gRPC.
 //!
-//! The directory is the cluster's metadata group. Its planner places replicas in zones (failure domains).
+//! The nodes also form a *directory*, which is the cluster's metadata group. It runs a planner that spreads the replicas of new
+//! groups over zones (failure domains).
 
 mod backup;
 
@@ -52,7 +53,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         let stored = stored_nodes(&args.data_dir)?;
         if stored.iter().any(|node| is_log_locked(node)) {
             let what = "a cluster that is running: stop it first";
-            return refuse_data(&args, what);
+            return unusable_data_error(&args, what);
         }
         for node in stored {
             std::fs::remove_dir_all(&node)?;
@@ -61,14 +62,14 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     }
     let stored = stored_nodes(&args.data_dir)?.len();
     if stored != 0 && stored != usize::from(args.nodes) {
-        return refuse_data(
+        return unusable_data_error(
             &args,
             &format!("{stored} nodes: give --nodes {stored}, or begin anew with --fresh"),
         );
     }
-    // A backup needs the cluster's directory (its metadata group), which the data of an earlier release may lack.
-    let has_directory = stored == 0 || args.data_dir.join("node-1/cluster").exists();
-    let backup = has_directory
+    // Backups need the metadata group, which the data of an earlier release may lack.
+    let has_metadata_group = stored == 0 || args.data_dir.join("node-1/cluster").exists();
+    let backup = has_metadata_group
         .then(|| backup::prepare(&args.data_dir))
         .transpose()?;
     let started_at = Instant::now();
@@ -88,7 +89,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
                 if stored == 0 {
                     let created_dirs = stored_nodes(&args.data_dir)?.into_iter();
                     for node in created_dirs.filter(|node| !is_log_locked(node)) {
-                        std::fs::remove_dir_all(&node)?; // this run has created the directory, so it has no data
+                        std::fs::remove_dir_all(&node)?; // this run has created the folder, so it holds no user data
                     }
                 }
                 return Err(startup_failure(error, &args));
@@ -100,7 +101,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let port = first_group_port(&args, &node_statuses, &channels).await;
     if stored == 0 {
         bar.set_message("founding the directory");
-        create_directory(&nodes).await?;
+        create_metadata_group(&nodes).await?;
     }
     bar.finish_and_clear();
     // The handlers are installed before the summary mentions Ctrl-C, and stay installed, so that no signal is lost during output.
@@ -265,9 +266,9 @@ async fn bootstrap_all_groups(
     }
 }
 
-/// Creates the cluster's directory, and registers all nodes in it. Their existing groups become pinned, so the planner never moves
-/// them.
-async fn create_directory(nodes: &[Node]) -> Result<(), Failure> {
+/// Creates the metadata group, and registers all nodes in it. The groups that already exist are pinned to their nodes, so the
+/// planner never moves them.
+async fn create_metadata_group(nodes: &[Node]) -> Result<(), Failure> {
     let mut options = Options::default();
     options.endpoints = nodes
         .iter()
@@ -281,7 +282,7 @@ async fn create_directory(nodes: &[Node]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the dedicated port of group 1 on node 1.
+/// Returns the dedicated port of group 1 on node 1, which the summary suggests for `etcdctl`.
 ///
 /// If the group has no port, it gets one, provided that the ports of all nodes fit below the Raft ports.
 async fn first_group_port(
@@ -294,6 +295,7 @@ async fn first_group_port(
         .groups
         .iter()
         .find(|group| group.group_id == 1)?;
+    // Port 0 means that the group has no dedicated port.
     if group.port != 0 || args.nodes >= GROUP_PORT_OFFSET {
         return Some(group.port).filter(|port| *port != 0);
     }
@@ -308,7 +310,7 @@ async fn first_group_port(
 }
 
 /// Returns the failure for a data directory that cannot be used. `what` describes its content.
-fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
+fn unusable_data_error(args: &DevArgs, what: &str) -> Result<(), Failure> {
     let data = args.data_dir.display();
     Err(Failure::Refused {
         what: "dev",
@@ -318,8 +320,8 @@ fn refuse_data(args: &DevArgs, what: &str) -> Result<(), Failure> {
 
 /// Fails if the data of an earlier run was created with other Raft ports.
 ///
-/// The former ports are read from the members of the directory, or of the first group if there is no directory. Other groups
-/// are not checked, because a user can create them with any addresses.
+/// The former ports are read from the members of the metadata group, or of the first group if there is none. Other groups are
+/// not checked, because a user can create them with any addresses.
 fn check_ports_unchanged(
     args: &DevArgs,
     nodes: &[StatusResponse],
@@ -338,7 +340,7 @@ fn check_ports_unchanged(
         let base = changed.port - offset;
         let what =
             format!("nodes at other ports: give --base-port {base}, or begin anew with --fresh");
-        return refuse_data(args, &what);
+        return unusable_data_error(args, &what);
     }
     Ok(())
 }

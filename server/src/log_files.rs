@@ -10,6 +10,7 @@ use crate::drop_in::node_dir;
 
 /// Returns the log directory inside a node's data directory, or `dir` itself if it is not a data directory.
 pub(crate) fn log_dir(dir: &Path) -> PathBuf {
+    // `node_dir` also handles an etcd member's data directory, in which the node's files are below `member`.
     let nested_log_dir = node_dir(dir).join("log");
     // Only a log directory has the file `IDENTITY`.
     if nested_log_dir.is_dir() && !dir.join("IDENTITY").exists() {

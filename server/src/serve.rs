@@ -19,11 +19,12 @@ use crate::stop::StopSignals;
 pub async fn run(flags: &Given) -> Result<(), Failure> {
     let (mut signals, mut sighup) = (StopSignals::new()?, signal(SignalKind::hangup())?);
     let mut settings = flags.load()?;
+    // If the path is an etcd member's data directory, the node uses its subdirectory `member`.
     settings.config.data_dir = node_dir(&settings.config.data_dir);
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     raise_file_limit();
     let is_new_node = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
-    // A new node with `--wait-for-cluster` may wait for ever. A signal can cancel that start, as the node leads no group yet.
+    // A new node with `--wait-for-cluster` may wait for ever, so a signal may cancel its start. It has no group to hand over yet.
     let is_waiting = settings.tuning.waits_for_cluster && is_new_node;
     let started = tokio::select! {
         started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
@@ -49,6 +50,7 @@ pub async fn run(flags: &Given) -> Result<(), Failure> {
     let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
+        // After a disk error, the process restarts itself once the disk works again. `probes` counts the required disk checks.
         probes = restart::wait_for_failure_and_repair(&node, &log_dir) => return Err(restart::run(probes).into()),
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }

@@ -1,8 +1,10 @@
-//! Reads and writes the backup objects of one cluster. They are all in one folder, named after the cluster's directory id.
+//! Reads and writes the backup objects of one cluster, which are all in one folder of the bucket.
 //!
-//! The *directory* is the cluster's metadata group, and its *records* describe all groups and nodes. A group's backup consists of
-//! full copies (*bases*) and incremental uploads (*slices*). A *timeline* is a group's history between two quorum recoveries or
-//! rollbacks.
+//! The folder holds two kinds of backups:
+//! - Each group has full copies (*bases*), and incremental uploads (*slices*) that continue a base.
+//! - The cluster's metadata group (the *directory*) is saved as its *records*, which describe all groups and nodes.
+//!
+//! A quorum recovery or a rollback can discard part of a group's history. Later uploads then belong to a new *timeline*.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -26,7 +28,7 @@ pub const RECORDS_COPIES: usize = 2;
 #[derive(Clone)]
 pub struct Archive {
     pub bucket: Arc<Bucket>,
-    /// The cluster's directory id, which names the folder.
+    /// The cluster's directory id: a random number that identifies the cluster, and names the folder.
     pub directory: u64,
 }
 
@@ -54,8 +56,8 @@ impl Archive {
             })
     }
 
-    /// Whether an object is missing from a `file://` bucket. This can happen without any error, if a volume is mounted over the
-    /// bucket's directory after the upload.
+    /// Whether an uploaded object is missing from a `file://` bucket. An object can vanish without any error, if a volume is
+    /// mounted over the bucket's path after the upload.
     pub fn has_vanished(&self, name: impl Name) -> bool {
         self.bucket.check_folder(&self.path(name)).is_err()
     }
@@ -69,10 +71,12 @@ impl Archive {
     /// omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
+        // `parts` splits the listing into consecutive runs. A detached run consists of slices that continue no listed base.
         for (is_detached, part) in parts(&objects) {
             match is_detached.then(|| self.header(&part[part.len() - 1])) {
                 // The base of these slices never finished its upload, so they are omitted.
                 Some(Ok(header)) if header.lacks_base => {}
+                // A transient error fails the listing. If the header is permanently unreadable, the slices are kept.
                 Some(Err(error)) if !error.is_unreadable() => return Err(error),
                 Some(_) | None => pieces.extend(part),
             }
@@ -124,7 +128,7 @@ impl Archive {
         self.read(self.download(object), |opened| Ok(opened.header))
     }
 
-    /// Reads and authenticates a whole object, and returns the id of its encryption key.
+    /// Verifies an object by decrypting and authenticating all of it. Returns the id of its encryption key.
     pub fn read_through(&self, object: &Listed<impl Name>) -> Result<u64, Error> {
         self.read(self.download(object), |mut opened| {
             io::copy(&mut opened, &mut io::sink()).map(|_| opened.key_id)
@@ -159,13 +163,14 @@ impl Archive {
 
     /// Returns the index and the content of the last readable one of these copies.
     ///
-    /// One flipped bit can look like an unknown key or format, so one such copy is skipped. Two in a row end the search, because
-    /// they mean that this reader really lacks the key or the format.
+    /// One flipped bit can look like an unknown key or format, so a single copy with such an error is skipped. Two in a row end
+    /// the search, because this reader then really lacks the key or does not support the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
         let (mut first_error, mut unsupported_in_a_row) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
             match self.message(copy) {
                 Ok(records) => return Ok((at, records)),
+                // The error is transient, so this copy may still be readable.
                 Err(error) if !error.is_unreadable() => return Err(error),
                 Err(error) => {
                     let is_damage = matches!(error, Error::Damaged { .. } | Error::Missing { .. });
@@ -197,6 +202,7 @@ impl Archive {
         records: &Records,
         term: u64,
     ) -> Result<RecordsName, Error> {
+        // The name includes the records' version, so that the objects sort from oldest to newest.
         let mut name = RecordsName::new(
             timeline,
             (position(&records.cluster.unwrap_or_default()), term),

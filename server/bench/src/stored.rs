@@ -1,4 +1,4 @@
-//! The log workloads on existing data: `load` writes the data, and `recover`, `read` and `compact` measure it.
+//! The benchmarks of a Raft log that already has data. `load` writes the data, and `recover`, `read` and `compact` measure it.
 //!
 //! A child process loads the data, so that the measuring process starts without memory or state from the load.
 
@@ -22,31 +22,32 @@ use super::work_dir::{MARGIN_BYTES, WorkDir};
 use super::{BenchError, Stop, raw};
 use crate::args::{CompactBenchArgs, LoadArgs, LoadBenchArgs, ReadBenchArgs, RecoverBenchArgs};
 
-const LOG: &str = "log";
-const RAW: &str = "raw.log";
+const LOG_DIR: &str = "log";
+/// The plain file with the same entries, which serves as the baseline for `recover`.
+const RAW_FILE: &str = "raw.log";
 /// Upper bound for the bytes that an entry occupies in addition to its payload. It is reached if each entry is appended alone.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// The compaction keeps each group's newest entries: their total number divided by this value.
+/// The compaction keeps the newest 1 / `KEPT_DIVISOR` of each group's entries.
 const KEPT_DIVISOR: u64 = 10;
 /// Space reclamation counts as finished once the file sizes have not changed for this long.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Upper bound for the wait until space reclamation has finished.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the index that a group's last entry has after the load.
-fn expected_last(args: &LoadArgs, group: u32) -> u64 {
+fn expected_last_index(args: &LoadArgs, group: u32) -> u64 {
     let groups = u64::from(args.groups);
     args.entries / groups + u64::from(u64::from(group - 1) < args.entries % groups)
 }
 
-/// Returns the appends of the load, with one round for each write. The groups are interleaved, a few entries at a time.
+/// Returns the appends of the load. Each item (a round) is one write to the log. The groups take turns, a few entries at a time.
 fn rounds(args: &LoadArgs) -> impl Iterator<Item = Vec<Append>> {
-    let passes = expected_last(args, 1).div_ceil(args.batch);
+    let passes = expected_last_index(args, 1).div_ceil(args.batch);
     let appends = (0..passes).flat_map(|pass| (1..=args.groups).map(move |group| (pass, group)));
     let mut appends = appends.filter_map(|(pass, group)| {
         let first = pass * args.batch + 1;
-        let left = (expected_last(args, group) + 1).saturating_sub(first);
+        let left = (expected_last_index(args, group) + 1).saturating_sub(first);
         (left > 0).then_some(Append {
             group,
             first,
@@ -81,7 +82,7 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     };
     let started = Instant::now();
     let bar = ProgressBar::new(args.load.entries);
-    let store = LogStore::open(&dir.join(LOG), Writes::default(), args.load.payload, stop)?;
+    let store = LogStore::open(&dir.join(LOG_DIR), Writes::default(), args.load.payload, stop)?;
     store.load(rounds(&args.load), |entries| bar.inc(entries))?;
     if !args.crash {
         store.close();
@@ -89,7 +90,7 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     bar.finish_and_clear();
     println!("{}", started.elapsed().as_secs_f64());
     if args.with_raw {
-        raw::load(&dir.join(RAW), rounds(&args.load), args.load.payload, stop)?;
+        raw::load(&dir.join(RAW_FILE), rounds(&args.load), args.load.payload, stop)?;
     }
     if args.crash {
         std::process::exit(0); // simulates a crash: the log is not closed
@@ -146,7 +147,7 @@ pub(super) fn run_child(
                 .map_err(wait_error)?;
             return Err(stopped);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     };
     stop.check()?;
     if !status.success() {
@@ -184,15 +185,16 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     if args.cold {
         drop_cache(work.path())?;
     }
-    let log = work.path().join(LOG);
+    let log = work.path().join(LOG_DIR);
     let (allocated, apparent) = disk_usage(&log);
+    // The 0 is the log's sync count, which this benchmark does not report.
     let start_counters = Counters::now(work.path(), 0);
     let started = Instant::now();
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let bounds = store.stored_bounds();
     let wrong = (1..=load.groups).filter(|group| {
         let found = bounds.get(group).map_or(0, |bounds| bounds.1);
-        found != expected_last(load, *group)
+        found != expected_last_index(load, *group)
     });
     let groups_wrong = wrong.count() as u64;
     let seconds = started.elapsed().as_secs_f64();
@@ -220,7 +222,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
 /// Measures a scan of the same entries in a plain file, for comparison.
 fn recover_raw(args: &LoadArgs, work: &WorkDir, log_s: f64) -> Result<RawRecovery, BenchError> {
     let started = Instant::now();
-    let entries = raw::scan(&work.path().join(RAW))?;
+    let entries = raw::scan(&work.path().join(RAW_FILE))?;
     let seconds = started.elapsed().as_secs_f64();
     if entries != args.entries {
         return Err(BenchError::Wrong {
@@ -253,11 +255,12 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
         drop_cache(work.path())?;
     }
     let store = LogStore::open(
-        &work.path().join(LOG),
+        &work.path().join(LOG_DIR),
         Writes::default(),
         load.payload,
         stop,
     )?;
+    // The 0 is the log's sync count, which this benchmark does not report.
     let start_counters = Counters::now(work.path(), 0);
     let started = Instant::now();
     let has_ended = AtomicBool::new(false);
@@ -295,6 +298,7 @@ pub(super) fn read(args: &ReadBenchArgs, stop: &Stop) -> Result<ReadReport, Benc
     })
 }
 
+/// Runs one reader thread until `has_ended` is set.
 fn read_until(
     store: &LogStore,
     args: &ReadBenchArgs,
@@ -306,7 +310,7 @@ fn read_until(
     let max_bytes = usize::try_from(args.read_mib << 20).unwrap_or(usize::MAX);
     while !has_ended.load(Ordering::Relaxed) {
         let group = rng.random_range(1..=args.load.groups);
-        let last = expected_last(&args.load, group);
+        let last = expected_last_index(&args.load, group);
         read.wrong += store.read_checked(group, (1, last), max_bytes)?;
         read.entries += last;
         read.groups += 1;
@@ -319,14 +323,15 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let load = &args.load;
     let work = WorkDir::create(&args.place.dir, needed_bytes(load), args.place.keep)?;
     let load_s = load_in_child(load, work.path(), &[], stop)?;
-    let log = work.path().join(LOG);
+    let log = work.path().join(LOG_DIR);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
+    // `disk_usage` returns the pair (allocated bytes, apparent bytes).
     let before_files = disk_usage(&log);
     let start_counters = Counters::now(work.path(), store.syncs());
     let started = Instant::now();
     // Returns the first and last index that a group keeps.
     let kept_range = |group: u32| {
-        let last = expected_last(load, group);
+        let last = expected_last_index(load, group);
         (last - (last / KEPT_DIVISOR).max(1) + 1, last)
     };
     let compact_to: Vec<_> = (1..=load.groups)
@@ -338,13 +343,14 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let (mut after_files, mut unchanged_since) = (disk_usage(&log), Instant::now());
     let limit = Instant::now() + SETTLE_TIMEOUT;
     while unchanged_since.elapsed() < SETTLE_TIME && Instant::now() < limit {
-        stop.sleep_until(Instant::now() + POLL, || store.check())?;
+        stop.sleep_until(Instant::now() + POLL_INTERVAL, || store.check())?;
         let now = disk_usage(&log);
         if now != after_files {
             (after_files, unchanged_since) = (now, Instant::now());
             compact_s = started.elapsed().as_secs_f64();
         } else if store.is_too_large() {
-            unchanged_since = Instant::now(); // moving live entries into a preallocated segment changes no file's size
+            // Reclamation is still running. It moves live entries into a preallocated segment, which changes no file's size.
+            unchanged_since = Instant::now();
         }
     }
     let spent = Counters::now(work.path(), store.syncs()).since(&start_counters);

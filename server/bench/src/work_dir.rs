@@ -34,7 +34,6 @@ impl WorkDir {
     /// Creates a new directory in `dir`. Fails unless `dir` exists and has `needed_bytes` of free space.
     pub(super) fn create(dir: &Path, needed_bytes: u64, keep: bool) -> Result<Self, BenchError> {
         match std::fs::metadata(dir) {
-            // This is the only acceptable case.
             Ok(metadata) if metadata.is_dir() => {}
             Ok(_) => return Err(BenchError::NotADirectory { dir: dir.into() }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -78,7 +77,7 @@ impl Drop for WorkDir {
     }
 }
 
-/// Fails if `dir` is on an in-memory file system.
+/// Fails if `dir` is on an in-memory file system, where a benchmark would not measure a disk.
 pub(super) fn check_disk(dir: &Path) -> Result<(), BenchError> {
     let metadata = rustix::fs::statfs(dir).map_err(io::Error::from);
     if metadata
@@ -111,10 +110,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_new_and_goes_and_what_was_there_stays() {
+    fn a_work_dir_is_new_and_its_removal_spares_other_files() {
         let dir = tempfile::tempdir().unwrap();
-        let users = dir.path().join("mine");
-        std::fs::write(&users, "precious").unwrap();
+        let user_file = dir.path().join("mine");
+        std::fs::write(&user_file, "precious").unwrap();
         let work = WorkDir::create(dir.path(), 0, false).unwrap();
         std::fs::write(work.path().join("data"), "x").unwrap();
         let other = WorkDir::create(dir.path(), 0, false).unwrap();
@@ -122,8 +121,8 @@ mod tests {
         drop((work, other));
         let names: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(names.len(), 1);
-        assert_eq!(std::fs::read(&users).unwrap(), b"precious");
-        let error = WorkDir::create(&users, 0, false).unwrap_err();
+        assert_eq!(std::fs::read(&user_file).unwrap(), b"precious");
+        let error = WorkDir::create(&user_file, 0, false).unwrap_err();
         assert!(matches!(error, BenchError::NotADirectory { .. }), "{error}");
         let error = WorkDir::create(&dir.path().join("no"), 0, false).unwrap_err();
         assert!(matches!(error, BenchError::NoDirectory { .. }), "{error}");

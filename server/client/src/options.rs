@@ -20,7 +20,7 @@ pub struct Options {
     pub identity: Option<(PathBuf, PathBuf)>,
     /// A token from the nodes' token file. It is sent only to [`Self::endpoints`].
     pub token: Option<String>,
-    /// Receives the failures that do not end a procedure.
+    /// Receives warnings, such as failures that do not abort the operation.
     pub on_warning: Option<Arc<dyn Fn(Warning) + Send + Sync>>,
 }
 

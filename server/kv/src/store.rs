@@ -4,15 +4,17 @@
 //! version                  the format version
 //! groups/GROUP.GENERATION  one tree; a restore begins a new generation
 //! ```
-//! Each write is a checkpoint: a sorted [`Batch`] that becomes new files of the tree, atomically and durably. The Raft log has
-//! the entries that were applied since. Reads go through a [`View`], which pins only the files of its own group.
+//! Each write is a checkpoint: a sorted [`Batch`] that becomes new files of the tree, atomically and durably. The entries that
+//! were applied after the last checkpoint are recovered from the Raft log. Reads go through a [`View`], which pins only the files
+//! of its own group.
 //!
-//! A restore writes the snapshot into a new generation, which supersedes the old one as soon as its directory exists. A tree
-//! without a summary row counts as empty, and its group rejects reads until it is filled.
+//! Each tree has a *summary* row with its group's applied index, revisions, checksums and totals. A tree without that row counts
+//! as empty, and its group rejects reads until it is filled.
+//!
+//! Restoring a snapshot creates a new tree for the group, with a higher *generation* number. The new tree supersedes the old one
+//! as soon as its directory exists.
 //!
 //! `docs/internals/store.md` explains why each group has a tree of its own, and which checks find damage.
-//!
-//! The *summary* is the row with a group's applied index, revisions, checksums and totals.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -74,6 +76,7 @@ impl Store {
     /// Opens or creates the store in `dir`, and migrates one of an earlier release. `cache_bytes` bounds the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         match Self::open_or_migrate(dir, cache_bytes) {
+            // A store of the old format is too damaged to migrate. It is renamed, and an empty store takes its place.
             Err(error) if error.is_damage() && legacy::is_unmigrated(dir) => {
                 aside::move_aside(dir, &error)?;
                 Self::open_or_migrate(dir, cache_bytes)
@@ -103,12 +106,14 @@ impl Store {
         Ok(store)
     }
 
-    /// Finds the trees, and deletes those that a crash has left behind. A *retired* tree is marked as deleted, and *trash* is a
-    /// directory that is being removed.
+    /// Finds the newest tree of each group, and finishes the deletions that a crash has interrupted.
+    ///
+    /// A tree is deleted in two steps. It is first marked as deleted (*retired*). Its directory then becomes *trash*, and is
+    /// removed.
     fn open_trees(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
-        format::read(dir)?; // a newer format is left as it is
+        format::read(dir)?; // fails for a newer format, before any data is changed
         legacy::remove_downgrade_dir(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
@@ -172,7 +177,8 @@ impl Store {
         self.tree(group).map_or(Ok(View::empty(group)), Tree::view)
     }
 
-    /// Reads a change that an entry needs. The entry may be partly applied, so transient errors are retried.
+    /// Reads a stored change while a Raft entry is being applied. A partly applied entry cannot be abandoned, so transient errors
+    /// are retried.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
         (self.space).retry_on_shortage(|| self.view(group)?.expect_change(revision))
     }
@@ -227,12 +233,12 @@ impl Store {
         Ok(())
     }
 
-    /// Whether files of deleted trees wait for [`Self::empty_trash`]. Never waits.
+    /// Whether directories of deleted trees remain for [`Self::empty_trash`] to remove. Never blocks.
     pub fn has_trash(&self) -> bool {
         self.caches.has_trash()
     }
 
-    /// Retries the removal of trees that has failed for lack of file descriptors.
+    /// Removes the directories of deleted trees, where an earlier attempt has failed for lack of file descriptors.
     pub fn empty_trash(&self) {
         self.caches.empty_trash();
     }
@@ -245,7 +251,7 @@ impl Store {
     }
 
     /// Whether [`Self::collect_garbage`] has work for a group, or its tree should be closed. `is_loaded` says whether the group's
-    /// index of keys is in memory; if not, the tree need not stay open. Never waits.
+    /// index of keys is in memory; if not, the tree need not stay open. Never blocks.
     pub fn needs_gc(&self, group: GroupId, is_loaded: bool) -> bool {
         let tree = self.tree(group);
         tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_loaded))
@@ -259,6 +265,7 @@ impl Store {
 
     /// Returns the garbage collection effort that the current free space calls for.
     pub fn effort(&self) -> Effort {
+        // Collection becomes eager once the disk is too full for clients' puts.
         if self.space.admits(Priority::Puts) {
             Effort::Amortized
         } else {
@@ -275,9 +282,11 @@ impl Store {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().map_err(|error| {
-        // Callers retry after a shortage of memory or descriptors. A sync must not be retried then, because the second one could
-        // succeed although the first has lost pages. So the error is converted into a permanent one. Retrying an I/O error is safe,
-        // because a local file system that has failed to write a directory accepts no further writes.
+        // Callers retry after a shortage of memory or file descriptors. A failed sync must not be retried, because the second one
+        // could succeed although the first has lost pages. A shortage is therefore converted into a permanent error.
+        //
+        // Other I/O errors are safe to retry: a local file system accepts no further writes after it has failed to write a
+        // directory.
         if is_shortage(&error) {
             return io::Error::other(format!("a sync has failed: {error}"));
         }

@@ -1,11 +1,12 @@
-//! Rates the free space of disks, and relieves nearly full disks by moving replicas off them. A disk's *fill* is its used fraction,
-//! and a *cell* is a set of nodes that share groups.
+//! Rates the free space of disks, and moves replicas off nearly full disks (*relief*).
 //!
-//! Several nodes may share one disk that other programs have filled. Moves cannot relieve such a disk, and it must not block
-//! other moves either.
+//! A disk's *fill* is its used fraction. It is compared with the other disks of its *cell*, a set of nodes that share groups.
+//! - Up to a fill of 75 %, a disk takes replicas for load balancing. The limit is 90 % if no disk of the cell is emptier.
+//! - Above 80 %, a disk's largest groups move to emptier disks.
+//! - Above 90 %, a disk takes a replica only for a new group or a missing voter, and only if no other disk can.
 //!
-//! Balancing normally fills a disk to 75 %, and to 90 % if no disk of the cell is emptier. A disk above 80 % gives its largest
-//! groups to emptier disks. A disk above 90 % takes replicas for new groups, healing and growth only if no other disk can.
+//! The exception is a disk that other programs have filled, and that all nodes of a cell may share. Moving replicas cannot free
+//! such a disk, so it still takes replicas above 90 % if no disk is emptier.
 
 use std::cmp::Reverse;
 
@@ -71,7 +72,8 @@ impl Host {
 }
 
 impl Planner {
-    /// Returns the lowest fill among `nodes` and the group's cell. Only nodes that keep their replicas count.
+    /// Returns the lowest fill among `nodes` and the group's cell, for `Host::free_space`. A node counts only if it keeps its
+    /// replicas and its disk size is known.
     pub(crate) fn lowest_fill(&self, group: &Group, nodes: &[u32]) -> f64 {
         let cell = self
             .majority_cell(&group.voters)
@@ -104,7 +106,7 @@ impl Planner {
                     continue;
                 };
                 if !self.hosts[&to].has_slot(bytes) || round.reserved.contains(&to) {
-                    // Wait for this target, and keep less urgent moves away from it.
+                    // The target is busy with other moves. Reserving it keeps less urgent moves away while this one waits.
                     round.reserve(to);
                     break;
                 }
@@ -121,7 +123,8 @@ impl Planner {
         }
     }
 
-    /// Returns the node that should take this group, if `from` still needs relief.
+    /// Returns the node that should take this group. Returns `None` if `from` needs no more relief, if the group's leader may
+    /// send no further snapshot, or if no node fits.
     fn relief_target(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
         let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
         let bytes = i128::from(group.bytes);
@@ -134,7 +137,9 @@ impl Planner {
             .fill(-host.leaving_bytes - bytes)
             .clamp(RELIEF_FILL, MAX_FILL)
             .min(source_fill - CLEARLY_EMPTIER);
+        // `zone_peers` counts the group's other voters in a node's failure zone. The move must not increase that number.
         let zone_peers = self.zone_peers(group, Some(from), from);
+        // An offer describes one node that could take the replica.
         let offers = self.offers(id, group, Some(from), nodes);
         let fitting = offers.filter(|offer| {
             offer.zone_peers <= zone_peers && self.hosts[&offer.node].fill(bytes) <= limit

@@ -1,6 +1,7 @@
 //! The arguments of `multiraft dev`.
 //!
-//! The directory is the cluster's metadata group. Its planner chooses the nodes of each group, unless the group is pinned.
+//! In the help text, "a cluster with a directory" refers to the cluster's metadata group. That group runs a planner, which chooses
+//! the nodes of each group. A pinned group stays on the nodes that it was created on.
 
 use std::path::PathBuf;
 

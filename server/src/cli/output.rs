@@ -46,7 +46,8 @@ pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the response as JSON if `json` is set. Otherwise prints `text`, wrapped for a terminal.
+/// Prints the response as JSON if `json` is set. Otherwise prints `text`, wrapped for a terminal. `what` names the command in
+/// error messages.
 pub(super) fn print_response<M: Message + Name>(
     what: &'static str,
     json: bool,
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_escaped_where_they_are_no_text() {
+    fn bytes_that_are_not_plain_text_are_escaped() {
         for (bytes, line, value) in [
             (&b"hello"[..], "hello", "hello"),
             ("grün".as_bytes(), "grün", "grün"),

@@ -19,16 +19,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the command waits while none of the remaining groups finds a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The revision that the bucket has, or the cause of a failure.
+/// The newest revision that the backup bucket has of a group, or the cause of a failure.
 type Outcome = Result<i64, String>;
 
 /// The requested uploads of one command, and their outcomes.
 pub struct Uploads<'a> {
+    /// The client of the cluster's metadata group, which lists the nodes and forwards calls to them.
     directory: &'a Directory,
+    /// Whether each group is uploaded as a full copy (a base backup) instead of incrementally.
     is_base: bool,
+    /// The outcome of each finished upload, by group id.
     outcomes: Mutex<BTreeMap<u32, Outcome>>,
     /// The error of each node's last failed call.
-    refusals: Mutex<BTreeMap<u32, String>>,
+    node_errors: Mutex<BTreeMap<u32, String>>,
 }
 
 impl<'a> Uploads<'a> {
@@ -38,15 +41,15 @@ impl<'a> Uploads<'a> {
             directory,
             is_base,
             outcomes: Mutex::default(),
-            refusals: Mutex::default(),
+            node_errors: Mutex::default(),
         }
     }
 
-    /// Uploads the records of the directory (the cluster's metadata group), and then the groups. The records come first, because a
-    /// restore into a new cluster starts from them. Returns the outcome for the records.
+    /// Uploads the cluster's metadata group, and then `groups`. The metadata comes first, because a restore into a new cluster
+    /// starts from it. Returns the outcome for the metadata group.
     pub async fn run(&self, groups: &[GroupRecord]) -> Outcome {
-        let records = [self.directory.survey.directory.clone().unwrap_or_default()];
-        for groups in [&records[..], groups] {
+        let metadata_group = [self.directory.survey.directory.clone().unwrap_or_default()];
+        for groups in [&metadata_group[..], groups] {
             let nodes = self
                 .directory
                 .peers()
@@ -56,7 +59,7 @@ impl<'a> Uploads<'a> {
             // A hanging node does not delay the command once other nodes have uploaded its groups.
             while nodes.next().await.is_some() && !self.pending(groups).is_empty() {}
         }
-        self.outcome(&records[0])
+        self.outcome(&metadata_group[0])
     }
 
     /// Returns the result of a group's upload, or the likely reason why there is none.
@@ -66,11 +69,11 @@ impl<'a> Uploads<'a> {
             .get(&group.group_id)
             .cloned()
             .unwrap_or_else(|| {
-                let refusal = group
+                let node_error = group
                     .nodes
                     .iter()
-                    .find_map(|node| self.refusals.lock().get(node).cloned());
-                Err(refusal.unwrap_or_else(|| "no leader with a quorum has answered".to_owned()))
+                    .find_map(|node| self.node_errors.lock().get(node).cloned());
+                Err(node_error.unwrap_or_else(|| "no leader with a quorum has answered".to_owned()))
             })
     }
 
@@ -85,15 +88,16 @@ impl<'a> Uploads<'a> {
 
     /// Repeatedly asks one node to upload the pending groups. Ends when none is pending, or after a timeout without progress.
     async fn request_uploads(&self, node: u32, groups: &[GroupRecord]) {
+        // This client's calls are forwarded to `node`, and use the longer timeout for slow calls.
         let client = self.directory.client().via(node).for_work();
         let (mut pending_count, mut last_progress_at) = (groups.len(), Instant::now());
         while pending_count > 0 && last_progress_at.elapsed() < ELECTION_TIMEOUT {
-            // After a while, ask for all groups: a group for which no node responds may have moved.
-            let asks_for_all = last_progress_at.elapsed() > ELECTION_TIMEOUT / 10;
+            // A group may have moved to this node. So after a while without progress, the request includes all pending groups.
+            let includes_all_groups = last_progress_at.elapsed() > ELECTION_TIMEOUT / 10;
             let hosted = self
                 .pending(groups)
                 .into_iter()
-                .filter(|group| asks_for_all || group.nodes.contains(&node));
+                .filter(|group| includes_all_groups || group.nodes.contains(&node));
             let ids: Vec<u32> = hosted.map(|group| group.group_id).collect();
             for ids in ids.chunks(GROUPS_PER_CALL) {
                 let request = client.request(BackUpRequest {
@@ -114,9 +118,10 @@ impl<'a> Uploads<'a> {
                             }));
                     }
                     Err(error) => {
-                        self.refusals
+                        self.node_errors
                             .lock()
                             .insert(node, format!("node {node}: {error}"));
+                        // A retry would not fix these errors.
                         if matches!(
                             error.code(),
                             Some(

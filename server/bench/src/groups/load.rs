@@ -23,8 +23,8 @@ use super::Plan;
 use super::cluster::{BenchHost, Cluster};
 use super::tracks::Tracks;
 
-/// The number of shared [`ResultBucket`]s in which clients record results. A histogram for each client would outweigh the groups'
-/// memory.
+/// The number of shared [`ResultBucket`]s in which clients record results. One histogram for each client would take more memory
+/// than the groups under test.
 const RESULT_BUCKETS: usize = 16;
 /// The pause before a client retries a failed operation. It is also the polling interval of [`Load::wait_for_completions`].
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -168,7 +168,8 @@ impl Load {
 
 /// Divides the load among clients. Returns each client's groups, and its number of operations in flight.
 ///
-/// With fewer operations than groups, each client cycles through a share of the groups.
+/// With fewer operations than groups, each client cycles through a share of the groups. Otherwise each client serves one group,
+/// with at most `plan.chunk` operations in flight.
 fn assign_clients(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
     let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
@@ -312,6 +313,7 @@ impl Shared {
         })
     }
 
+    /// Records a completed operation. Its latency counts only during the measurement phase.
     fn record(&self, bucket: usize, operation: &Operation) {
         let end = Instant::now();
         self.done.fetch_add(1, Ordering::Relaxed);

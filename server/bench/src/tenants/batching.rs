@@ -11,7 +11,7 @@ use super::WHAT;
 use crate::Figure;
 use crate::measure::count_f64;
 
-/// The numbers of durable entries and of fsyncs, by the id of each node that reports them.
+/// The pair (durable entries, fsyncs) of each node that reports these counters, by node id.
 pub(super) struct LogCounters(BTreeMap<u32, (u64, u64)>);
 
 impl LogCounters {
@@ -27,7 +27,7 @@ impl LogCounters {
         Self(counters.collect())
     }
 
-    /// Returns the entries per fsync since `before`. A node whose counters have fallen has restarted, and is left out.
+    /// Returns the entries per fsync since `before`. A node is left out if its counters have decreased, which indicates a restart.
     pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
         let growth = self.0.iter().filter_map(|(id, now)| {
             let earlier = before.0.get(id)?;
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_nodes_that_ran_throughout_count() {
+    fn restarted_and_new_nodes_are_left_out() {
         let before = LogCounters([(1, (10, 10)), (2, (0, 0)), (3, (90, 90))].into());
         let after = LogCounters([(1, (40, 15)), (2, (10, 5)), (3, (5, 5)), (4, (7, 7))].into());
         assert_eq!(after.entries_per_fsync(&before), Some(Figure(4.0)));

@@ -1,8 +1,7 @@
 //! Creates a cluster's directory, and enrols running nodes in it.
 //!
-//! The directory is the Raft group that stores the records of a cluster's nodes and groups. It enrols a node by recording it.
-//! Adoption is the enrolment of a running node together with its existing groups. The founder is the node on which the directory
-//! starts.
+//! The directory is the Raft group that stores the records of a cluster's nodes and groups. It starts on one node, the founder.
+//! A node is *enrolled* once the directory has a record of it. The `Adopt` call enrols a running node together with its groups.
 
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
 use multiraft_proto::node::MemberConfig;
@@ -32,6 +31,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
                 .raft_addresses
                 .push(without_wildcard_host(&status.raft_address, endpoint));
         }
+        // `Directory::at` succeeds only for a node that is already enrolled.
         directories.extend(Directory::at(what, &other, options).await);
     }
     // Repeating the command with the endpoints in another order must not create a second directory.
@@ -46,6 +46,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
             ),
         });
     }
+    // `for_work` selects the longer timeout for slow calls.
     let founder = founder.for_work();
     let request = founder.request(request);
     founder
@@ -61,7 +62,7 @@ fn host_of(endpoint: &str) -> String {
         .to_owned()
 }
 
-/// Replaces a wildcard host in a Raft address with the endpoint's host.
+/// Replaces a wildcard host in a Raft address with the endpoint's host, because peers cannot dial a wildcard.
 fn without_wildcard_host(address: &str, endpoint: &str) -> String {
     match parse_host(address) {
         Ok((host, Some(port))) if ["0.0.0.0", "::"].contains(&host.as_str()) => {
@@ -79,7 +80,7 @@ fn host_and_port(host: &str, port: i32) -> String {
     }
 }
 
-/// Prepares nodes to share a group. If one of `nodes` is enrolled, its directory adopts the `members` that it lacks.
+/// Prepares nodes to share a group. If one of `nodes` is enrolled, all `members` are enrolled in the same directory.
 ///
 /// An enrolled node refuses peers that are not enrolled, so the group would otherwise wait for them for ever.
 pub(crate) async fn enrol_together(
@@ -123,7 +124,7 @@ pub(crate) async fn enrol_together(
     directory.adopt_missing(members).await
 }
 
-/// Prepares `group join`: the first enrolled endpoint adopts the joining node, or else the other members.
+/// Prepares `group join`. If the joining node or an endpoint is enrolled, all `members` are enrolled in the same directory.
 pub async fn adopt_for_join(
     joining: &Client,
     members: &[MemberConfig],
@@ -142,6 +143,7 @@ pub async fn adopt_for_join(
 }
 
 impl Directory {
+    /// Enrols the members of which this directory has no record.
     async fn adopt_missing(&self, members: &[MemberConfig]) -> Result<(), Error> {
         let known: Vec<u32> = self.nodes().map(|record| record.node_id).collect();
         // An invitation is a placeholder member, which has no node to adopt yet.
@@ -168,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_endpoint_stands_in_for_a_wildcard_address() {
+    fn a_wildcard_host_is_replaced_by_the_host_of_the_endpoint() {
         for (address, endpoint, want) in [
             ("0.0.0.0:5000", "two:8080", "two:5000"),
             ("[::]:5000", "https://[::1]:8080", "[::1]:5000"),

@@ -22,7 +22,8 @@ const MAX_MEMBERS: usize = 7;
 
 /// Creates a group, or finds that it exists with the same members. Returns its id and members.
 ///
-/// Without `members`, the nodes at the endpoints and their peers become voters: those in `nodes`, or all if that is empty.
+/// If `members` is empty, the voters are chosen from the nodes at the endpoints and their peers. A non-empty `nodes` restricts
+/// that choice to the listed node ids.
 pub async fn create(
     group_ref: &GroupRef,
     members: &[MemberConfig],
@@ -80,7 +81,7 @@ pub async fn bootstrap_each<E: From<Error>>(
     options: &Options,
     on_started: impl Fn(&str) -> Result<(), E>,
 ) -> Result<(), E> {
-    // The endpoints before the first one that fails still start the group.
+    // If an endpoint fails, the group is still started on the endpoints before it.
     let (mut targets, mut outcome) = (Vec::new(), Ok(()));
     for endpoint in &options.endpoints {
         match target(endpoint, options).await {
@@ -102,7 +103,8 @@ pub async fn bootstrap_each<E: From<Error>>(
     outcome
 }
 
-/// If one of the nodes belongs to a cluster's directory (its metadata group), enrols the other members in that directory too.
+/// If one of the nodes is registered in a cluster's directory (its metadata group), registers the other members there too. A
+/// registered node would otherwise refuse them as peers.
 async fn enrol(targets: &[Target], group: &GroupConfig, options: &Options) -> Result<(), Error> {
     let nodes: Vec<_> = targets.iter().map(|target| &target.client).collect();
     enrol_together("create", &nodes, &group.members, options).await
@@ -186,6 +188,7 @@ async fn start_named_group(
             return Err(roll_back(&targets[..started], group, refusal, options).await);
         }
     }
+    // The empty string means that the group has no name yet.
     let Err(refusal) = name_group(&targets[0].client, group.group_id, "", name).await else {
         return Ok(());
     };
@@ -216,6 +219,7 @@ async fn choose_members(
     };
     let mut known: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
     let is_wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
+    // The cluster's directory, if there is one, lists all nodes and forwards calls to them.
     let directory = Directory::if_any("create", options).await;
     let peers = targets
         .iter()
@@ -245,6 +249,7 @@ async fn choose_members(
     }
     let mut members = Vec::new();
     for target in targets {
+        // `own_member` builds the node's membership entry from its status.
         members.push(own_member(&target.client, None).await?);
     }
     Ok(members)

@@ -1,7 +1,7 @@
-//! Invitations: members that are added by their address alone, before their nodes run.
+//! An invitation is a placeholder member. It is added to a group by its address alone, before its node runs.
 //!
-//! Such a member is a learner with a random id, so a wrong address does not affect the quorum. The lowest bit of the id encodes
-//! the member's intended role.
+//! The placeholder is a learner with a random node id, so a wrong address does not affect the quorum. The lowest bit of that id
+//! encodes the role that the member will get.
 
 use std::ops::Range;
 

@@ -1,17 +1,18 @@
-//! One term of the directory's leader, as a step function. The server and the simulator add the clocks and the I/O.
+//! The logic of the directory's leader during one term, as a step function. The server and the simulator add the clocks and I/O.
 //!
-//! An order is an operator's request to the directory, and a round is a periodic run of the timers and the planner.
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node also keeps its own copy of them.
+//!
+//! The leader first loads the records. After that, it changes them on an operator's request (`Order`), to register nodes
+//! (`Enrol`), or in a periodic run of its timers and of the planner that places replicas (`Round`). It writes each change to the
+//! Raft log in batches:
 //!
 //! ```text
 //! Loaded, Round, Order, Enrol ─▶ Write ─▶ Written ─▶ Write ─▶ … ─▶ Done
 //! ```
 //! Invariants:
-//! - One change is in progress at a time. Reports may arrive between its batches.
+//! - One change is in progress at a time. The nodes' status reports may arrive between its batches.
 //! - A batch is applied to the leader's state and to the node's copy only after the log has committed it.
 //! - A term may end between any two batches.
-//!
-//! The directory is the Raft group that stores the records of all nodes and groups. Each node also has its own copy of the
-//! records.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -37,15 +38,15 @@ const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
 /// The minimum and maximum interval between two comparisons of records with nodes that do not report.
 pub const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
 
-/// The state of the leader's node at one step.
+/// The state of the leader's node, which the caller passes to each step.
 pub struct View {
     /// The directory's group and term, if this node is its Raft leader.
     pub group_and_term: Option<(GroupId, Term)>,
-    /// The cluster's record in the node's copy.
+    /// The cluster-wide record in the node's own copy. It shows how recent that copy is.
     pub copy: ClusterRecord,
     /// The monotonic time.
     pub now: Duration,
-    /// Milliseconds since 1970.
+    /// The wall-clock time, in milliseconds since 1970.
     pub millis: u64,
 }
 
@@ -59,8 +60,9 @@ pub enum Input {
     },
     /// A round of the planner, which began at this monotonic time.
     Round(Duration),
+    /// An operator's request.
     Order(Box<Order>),
-    /// Running nodes that the directory adopts.
+    /// Running nodes to register in the directory.
     Enrol(Vec<NodeRecord>),
     /// The outcome of [`Next::Write`]. A failure ends the term, because the log may or may not have the batch.
     Written(Result<(), Status>),
@@ -82,7 +84,7 @@ pub type Step = Result<(Option<Records>, Next), Status>;
 pub struct Limits {
     /// The maximum number of records in one transaction.
     pub batch_records: usize,
-    /// How long a deleted group is kept.
+    /// How long a deleted group's data is kept.
     pub kept_millis: u64,
 }
 
@@ -103,7 +105,7 @@ pub struct Leader {
     tenure: NonZeroU64,
     limits: Limits,
     directory: Directory,
-    /// The records with which the term starts. They are held here until the log has them all.
+    /// The records with which the term starts. They are moved into `directory` once the log has them all.
     initial_records: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
     unwritten_batches: VecDeque<Records>,
@@ -111,9 +113,11 @@ pub struct Leader {
     response: Changed,
     /// Whether a write has failed, which ends the term.
     has_failed: bool,
-    /// The time since the term began, without pauses of the process.
+    /// The time for which this node has led in this term. Pauses of the process are not counted.
     led: Duration,
+    /// The monotonic time at which the last round began.
     last_round: Duration,
+    /// The interval between comparisons of records. It doubles while some nodes do not report.
     compare_interval: Duration,
 }
 
@@ -206,6 +210,7 @@ impl Leader {
             return Ok((written, Next::Write(batch.clone())));
         }
         if let Some(log) = self.initial_records.take() {
+            // A node whose copy is newer than the log must not lead, because it would assign ids and revisions a second time.
             check_log(
                 self.group_and_term.0,
                 &log.cluster.unwrap_or_default(),
@@ -225,12 +230,14 @@ impl Leader {
 
     /// Returns the term, or an error if this node may no longer lead.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
+        // This fails if the node's copy is newer than the directory's log.
         check_log(self.group_and_term.0, &self.directory.cluster(), &view.copy)?;
         self.check_history(view)?;
         let leads = view.group_and_term == Some(self.group_and_term) && !self.has_failed;
         leads.then_some(self.group_and_term.1).ok_or_else(no_leader)
     }
 
+    /// Fails if the node's copy and the leader's records come from divergent histories.
     fn check_history(&self, view: &View) -> Result<(), Status> {
         if self.directory.catalog().contradicts_copy(&view.copy) {
             return Err(divergent_histories_error());
@@ -243,13 +250,13 @@ impl Leader {
         now >= self.last_round + 2 * MAX_ROUND_TIME
     }
 
-    /// Records a report, which may arrive at any time. Returns whether a round should run soon.
+    /// Records a node's status report, which may arrive at any time. Returns whether a round should run soon.
     pub fn on_report(&mut self, report: ReportRequest) -> bool {
         self.directory.observe(report)
     }
 
-    /// Returns the nodes whose copies of the records should be compared with the leader's now, and the interval until the next
-    /// comparison.
+    /// Returns the nodes that do not report, and the interval until the next call. The caller compares records with those nodes,
+    /// so that the side with the older copy is updated.
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
         let nodes = nodes_to_compare(&self.directory, own);
         self.compare_interval = match nodes[..] {

@@ -1,7 +1,7 @@
-//! Lookups in a node's copy of the records: which group a name refers to, and which replicas must not serve.
+//! Looks up which group a name refers to, and which replicas must not serve.
 //!
-//! The records come from the directory, which is the cluster's metadata group. A group's epoch rises with each quorum recovery,
-//! so it is 0 for a group that was never recovered.
+//! The directory (the cluster's metadata group) keeps a record of each group. The `Catalog` is a node's copy of these records.
+//! The directory assigns the ids from `FIRST_GROUP_ID` on. Lower ids belong to groups that an operator has bootstrapped by hand.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
@@ -18,16 +18,18 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
     })
 }
 
-/// Whether the replica on `node` belongs to a deleted group, or is an outcast (a member that a quorum recovery has left out).
+/// Whether the replica on `node` must not serve. This applies to the replicas of a deleted group, and to *outcasts*: members that
+/// a quorum recovery has left out.
 ///
-/// A recovery of the directory retires its lost nodes, and removes them from the lists of outcasts. A retired node is therefore
-/// treated as an outcast of every recovered group. It is exempt only if the record lists it as a member. Being the target of a
-/// move is not enough.
+/// The lists of outcasts can be incomplete. A recovery of the directory marks its lost nodes as retired (gone for good), and
+/// removes them from these lists. A retired node therefore counts as an outcast of every recovered group, unless the record lists
+/// it as a current member. The target of an unfinished replica move is not such a member.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {
         !is_live(record)
             || record.outcasts.contains(&me)
+            // The epoch is 0 for a group that was never recovered.
             || (record.epoch > 0
                 && catalog.is_retired(me)
                 && !record.nodes.contains(&me)
@@ -38,10 +40,12 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
 /// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas that have this name in their logs.
 ///
 /// A record overrides the name in a replica's log. If groups that were bootstrapped by hand share the name, a local one is
-/// preferred. A group with a directory-assigned id and no record is newer than this copy, or has lost its record in a recovery.
+/// preferred.
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {
+        // A group with an assigned id lacks a record if it is newer than the catalog, or if a recovery has lost the record. Such
+        // a group counts only if no recorded group has the name.
         let may_be_unrecorded = group.0 < FIRST_GROUP_ID || recorded.is_empty();
         recorded.contains(&group.0)
             || (may_be_unrecorded && record_of(catalog, *group, node).is_none())

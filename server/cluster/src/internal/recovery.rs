@@ -4,8 +4,8 @@
 //! works, and stop the members that a recovery has left out (the outcasts). `docs/internals/cluster.md#recoveries` gives each
 //! rule with its reason.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. A `Sighting` is a group's state as its leader
-//! reports it. A pinned group has its members chosen by the operator, and a managed group by the planner.
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of these records, from
+//! which the directory itself can be recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,11 +33,14 @@ pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
+/// Whether `node` is a member according to a `Sighting`, which is a group's state as its leader reports it. `nodes` lists the
+/// voters with data, and `other_members` the learners and witnesses.
 pub(crate) fn has_member(sighting: &Sighting, node: u32) -> bool {
     sighting.nodes.contains(&node) || sighting.other_members.contains(&node)
 }
 
-/// Whether a report shows a recovery that the record lacks: the epoch is higher, and members have gone without a move.
+/// Whether a leader's report shows a recovery that the group's record lacks. The reported epoch is then higher, and a member is
+/// missing that no planned replica move has removed.
 pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting) -> bool {
     let has_left_without_move = |node: &u32| {
         !has_member(sighting, *node) && group.r#move.is_none_or(|step| step.from != *node)
@@ -50,7 +53,8 @@ pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting
             .any(has_left_without_move)
 }
 
-/// Whether the export file of an outcast replica is still kept at this age. Purging the tenant deletes the file early.
+/// Whether an export file of this age must still be kept. An outcast saves its replica in such a file before it deletes the
+/// replica. Purging the tenant's group deletes the file early.
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
     age < Duration::from_millis(RETENTION_MILLIS) && !is_purged_tenant(catalog, group)
 }
@@ -87,8 +91,9 @@ pub fn check_survivor(
                 "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
             )))
         }
-        // Survivors that are a quorum need a recovery only because of a witness, and a managed group has none. A survivor could
-        // meanwhile commit entries with a member that is considered lost.
+        // Survivors that form a quorum need a recovery only if one of them is a witness. Only a pinned group, whose members the
+        // operator chooses, can have witnesses. The recovery is refused in other groups, because a survivor could meanwhile
+        // commit entries with a member that is considered lost.
         Some(record) if are_quorum && !record.is_pinned => Err(refused(RecoveryRefusal::HasQuorum)),
         Some(_) | None => Ok(()),
     }
@@ -104,7 +109,7 @@ pub struct Recovery {
     newest: Records,
     /// The nodes that were asked for their copies, and whether each has responded.
     has_responded: BTreeMap<u32, bool>,
-    /// Whether a survivor hears a leader that the founder does not reach.
+    /// Whether a survivor is in contact with a directory leader that the founder cannot reach.
     has_leader: bool,
     /// A node whose copy diverges from the copies that were received before it.
     divergent_node: Option<u32>,
@@ -117,9 +122,12 @@ pub enum Next {
     Claim(NodeRecord),
     /// Ask a supposedly lost node for its copy, to confirm that it does not respond.
     Probe(NodeRecord),
-    /// Create the new directory: store its records on these survivors, and on the founder last. Otherwise: 1. only the founder
-    /// has the new generation, and fails; 2. the others recover with a lower generation, and run for months; 3. the founder
-    /// returns, and its records win.
+    /// Create ("found") the new directory. Its records must be stored on these survivors first, and on the founder last.
+    ///
+    /// The generation of the records rises with each recovery, and the highest one wins. The opposite order could lose changes:
+    /// 1. The founder stores the new generation and fails before any other node has it.
+    /// 2. The other nodes recover with a lower generation, and run for months.
+    /// 3. The founder returns, and its outdated records win.
     Found(Records, Vec<NodeId>),
 }
 
@@ -157,7 +165,7 @@ impl Recovery {
         }
     }
 
-    /// Returns the next step. The survivors are taken from the newest copy so far, which may list nodes that the founder's lacks.
+    /// Returns the next step. The survivors are taken from the newest copy so far, because the founder's own copy may lack nodes.
     pub fn next(&self) -> Result<Next, Status> {
         if self.has_leader {
             return Err(refused("another node hears the directory's leader"));
@@ -170,6 +178,7 @@ impl Recovery {
         }
         let find_node = |id: u32| self.newest.nodes.iter().find(|node| node.node_id == id);
         let nodes = self.newest.nodes.iter();
+        // A node's `wish` is the mode that was requested for it. A retired node has left the cluster for good.
         let survivors =
             nodes.filter(|node| node.wish() != Wish::Retired && !self.lost.contains(&node.node_id));
         for node in survivors.clone() {
@@ -195,6 +204,7 @@ impl Recovery {
                 Some(false) => {}
             }
         }
+        // A retired node may be the founder only if no other node survives.
         if find_node(self.founder.get())
             .is_none_or(|node| node.wish() == Wish::Retired && survivors.clone().next().is_some())
         {

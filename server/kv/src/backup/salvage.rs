@@ -1,6 +1,7 @@
 //! The last resort for a group whose replicas are all damaged: a backup without the unreadable values.
 //!
-//! A *head* is the row of a change without its long value, which has a row of its own.
+//! The store keeps a long value in a row of its own. The rest of that change, with its key and checksum, is in a *head* row. The
+//! key of a damaged value can therefore still be read.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -54,18 +55,21 @@ pub fn salvage(dir: &Path, id: GroupId, out: &mut dyn Write) -> io::Result<Salva
         lost.push((deletion.kv.key.clone(), deletion.revision.main));
         view.substitute(deletion, checksum);
     }
+    // The callback never cancels the backup.
     let backup = Backup::new(view, &|| true)?;
     backup.write_to(out)?;
     let revision = backup.revision();
     Ok(Salvaged { revision, lost })
 }
 
-/// Returns a deletion to stand in for each unreadable change, with the checksum of that change.
+/// Returns a deletion to replace each unreadable change. Each comes with the checksum of the replaced change, which is needed to
+/// correct the group's total checksum.
 fn find_unreadable(id: GroupId, view: &View) -> Result<Vec<(Arc<Change>, u32)>, StoreError> {
     let damaged = || damaged_row(id, RowKind::Revision);
     let mut found = Vec::new();
     for row in view.heads(Revision::default()) {
         let (revision, row) = row?;
+        // `complete` reads the change's long value, if it has one.
         let head = match view.complete(revision, row.clone()) {
             Ok(_) => continue,
             Err(error) if error.is_damage() => Head::decode(&row).ok_or(error)?,

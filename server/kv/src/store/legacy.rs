@@ -1,18 +1,16 @@
-//! The store format of releases ef8e1ed and 09a7341: one fjall database that all groups share.
+//! The old store format of releases ef8e1ed and 09a7341, in which all groups share one database of the LSM library fjall.
 //!
 //! ```text
 //! keyspace   key (big endian)              value
 //! groups     group u32                     the group's state, or one byte: 2 being removed, 3 being restored, 4 emptied
-//! revisions  group u32, main u64, sub u32  a change, or the head of a long one
-//! values     as in revisions               the value of a long change
-//! settings   group u32, the setting's key  the setting
+//! revisions  group u32, main u64, sub u32  a change of a key; a long value is left out
+//! values     as in revisions               that long value
+//! settings   group u32, the setting's key  a lease, user, role, alarm or option, or the group's name
 //! ```
+//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
+//!
 //! Both formats can coexist in one directory. The version file says which one is current, so a conversion in either direction
 //! takes effect with one rename.
-//!
-//! A *head* is the row of a change without its long value, which has a row of its own. *Settings* are the rows for everything but
-//! keys: leases, users, roles, the name, alarms and options. A revision's `main` part numbers a write request, and its `sub` part
-//! numbers the changes within that request.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -30,7 +28,7 @@ mod downgrade;
 mod upgrade;
 
 const KEYSPACES: &str = "keyspaces";
-/// This marker file prevents the deletion of the database, because a group could not be read from it.
+/// The marker file of a database from which the migration could not read some group. Such a database is not deleted.
 const KEEP_MARKER: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
 const DOWNGRADE_DIR: &str = "downgrade";
@@ -38,7 +36,7 @@ const DOWNGRADE_DIR: &str = "downgrade";
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
-/// A sequence number that only damage can produce. These numbers have no checksum, and fjall panics at twice this value.
+/// Only damage can produce a sequence number this high. These numbers have no checksum, and fjall panics at twice this value.
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
 /// An open database of the old format, with its keyspaces (fjall's term for tables).
@@ -78,12 +76,12 @@ fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
     [&group.0.to_be_bytes(), key].concat()
 }
 
-/// Whether a directory holds a database that was not migrated.
+/// Whether a directory holds an old-format database that was not migrated.
 pub(super) fn is_unmigrated(dir: &Path) -> bool {
     has_files(dir) && !matches!(super::format::read(dir), Ok(super::format::Format::Current))
 }
 
-/// Whether a directory holds a database.
+/// Whether a directory holds an old-format database.
 pub(super) fn has_files(dir: &Path) -> bool {
     dir.join(KEYSPACES).exists()
 }

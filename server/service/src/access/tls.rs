@@ -19,6 +19,8 @@ use super::tenant_authority::{TenantKeys, TenantVerifier};
 use crate::config::TlsPolicy;
 
 /// The API's server certificate and client verifier, kept up to date with their files.
+///
+/// `Renewed` rebuilds the configuration whenever the files change.
 #[derive(Clone)]
 pub struct Certificates(Arc<Renewed<ActiveConfig>>);
 
@@ -43,7 +45,7 @@ impl Certificates {
         Self::open_with(files, uncertified, TlsPolicy::default(), None)
     }
 
-    /// Like [`Self::open`], with a TLS policy and the public keys of the tenants' own CAs.
+    /// Like [`Self::open`], with a TLS policy. `tenant_keys` has the public keys of the CAs that tenants use for their own clients.
     pub(crate) fn open_with(
         files: CertificateFiles,
         uncertified: Uncertified,
@@ -167,7 +169,7 @@ fn is_allowed(suite: SupportedCipherSuite, policy: &TlsPolicy) -> bool {
     if suite.tls13().is_some() {
         return !policy.refuses_tls13;
     }
-    // Go also accepts the names of the ChaCha20 suites without their hash suffix.
+    // etcd's Go library also accepts the names of the ChaCha20 suites without their hash suffix.
     let name = suite.suite().as_str().unwrap_or_default();
     let matches_suite =
         |allowed: &String| name == allowed || name.strip_suffix("_SHA256") == Some(allowed);

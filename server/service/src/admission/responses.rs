@@ -1,12 +1,15 @@
 //! Bounds the memory of responses that clients have not read yet.
 //!
-//! A client that requests all its data and reads nothing keeps each whole response in the node's memory. In etcd that harms one
-//! tenant, but here it would harm all groups. All responses therefore share one budget, which no single group can exhaust. When
-//! the budget is used up, a read waits in a queue that serves the groups in turn.
+//! A response stays in the node's memory until its client has read it. A client that requests much data and reads none could
+//! therefore exhaust the memory that all groups need. To prevent this, each response reserves its size in a budget:
 //!
-//! A read that exceeds its group's whole share moves to a second budget, which grows with the node's memory. Smaller responses
-//! never use the second budget, so their memory stays small on any machine. If the node lacks the memory for both budgets, such a
-//! read also reserves a deposit in the first one.
+//! - All responses start in the *main budget*. One group may reserve at most three quarters of it, which is the group's *share*.
+//!   When the budget is used up, a read waits in a queue that serves the groups in turn.
+//! - A read that exceeds a whole share moves to the *budget for large reads*, which grows with the node's memory. Smaller
+//!   responses never use that budget, so their memory stays small on any machine.
+//!
+//! A node may have too little memory to fill both budgets at once. A large read then also keeps a fixed amount reserved in the
+//! main budget, which is called its *deposit*.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,9 +27,9 @@ use super::concurrency::ConcurrencyLimit;
 use super::progress::{PIECE_BYTES, Progress, ProgressTimes, STUCK_TIME};
 use crate::error::BackendError;
 
-/// Responses are counted in whole units of this size. Any open call uses about as much.
+/// Responses are counted in whole units of this size. Less is not worth counting, because any open call uses about as much.
 const UNIT_BYTES: usize = 4 << 10;
-/// The amount that a group may always reserve, whatever other groups hold.
+/// The amount that a group may always reserve, whatever other groups have reserved.
 const FLOOR_BYTES: usize = 64 << 10;
 /// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
 const WRITE_BYTES: usize = 2 << 20;
@@ -46,8 +49,8 @@ pub struct ResponseBudget {
     large: Arc<Budget<GroupId>>,
     /// The bytes of `main_budget` that a read in `large` reserves in addition.
     deposit_bytes: Arc<AtomicUsize>,
-    /// The wait queues. One read of each group is in the node's queue, whose key is `None`. The others wait in
-    /// their group's queue.
+    /// The queues of waiting reads. A read first passes its group's queue, and then the node's queue, whose key is `None`. The
+    /// node's queue thus has at most one read of each group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
     /// The time at which each group's clients last read part of a large response.
     times: ProgressTimes,
@@ -59,29 +62,30 @@ pub struct ResponseReservation(Arc<ReservedMemory>);
 
 #[derive(Debug)]
 struct ReservedMemory {
-    share: Reservation<GroupId>,
+    reservation: Reservation<GroupId>,
+    /// Records when the client reads, so that a slow client can be told from one that has stopped.
     progress: Progress,
     /// The reservation in the main budget that a large read needs in addition.
     _deposit: Option<Reservation<GroupId>>,
 }
 
 impl ResponseReservation {
-    /// Returns the extension for [`super::progress::track`], if the response is large.
+    /// Returns the handle with which [`super::progress::track`] records that the client is reading. A small response has none.
     pub(super) fn progress(&self) -> Option<Progress> {
         let ReservedMemory {
-            share, progress, ..
+            reservation, progress, ..
         } = &*self.0;
-        (share.amount() > PIECE_BYTES).then(|| progress.clone())
+        (reservation.amount() > PIECE_BYTES).then(|| progress.clone())
     }
 }
 
 /// The growing memory reservation of a response that is still being read from the store.
 pub struct PartialResponse {
-    share: Reservation<GroupId>,
+    reservation: Reservation<GroupId>,
     progress: Progress,
     /// The size of the response so far.
     bytes: usize,
-    /// The limit of `share`.
+    /// The limit of `reservation`.
     max_bytes: usize,
     /// The reservation in the budget for large reads, if the response may exceed `max_bytes`.
     large: Option<LargeReservation>,
@@ -90,8 +94,8 @@ pub struct PartialResponse {
 }
 
 struct LargeReservation {
-    /// Empty until it replaces the response's ordinary reservation.
-    share: Reservation<GroupId>,
+    /// This reservation stays empty until the response moves to the budget for large reads.
+    reservation: Reservation<GroupId>,
     max_bytes: usize,
     deposit_bytes: usize,
 }
@@ -118,7 +122,7 @@ impl ResponseBudget {
     /// Sizes the budget for large reads so that one read of `bytes` fits.
     pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
         self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
-        // One holder can reserve three quarters of a budget.
+        // One group may reserve only three quarters of a budget, so the budget must be a third larger than the read.
         self.large.resize(bytes + bytes / 3);
     }
 
@@ -130,7 +134,7 @@ impl ResponseBudget {
     /// Starts an empty reservation for a response.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
-            share: self.main_budget.empty_reservation(group),
+            reservation: self.main_budget.empty_reservation(group),
             progress: self.progress(group),
             bytes: 0,
             max_bytes: self.main_budget.max_per_holder(),
@@ -139,12 +143,12 @@ impl ResponseBudget {
         }
     }
 
-    /// Like [`Self::begin`], for a read. Its response may exceed [`Self::most`].
+    /// Like [`Self::begin`], but the response may grow beyond a group's share by moving to the budget for large reads.
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
         let max_bytes = self.large.max_per_holder();
         PartialResponse {
             large: (max_bytes > self.most()).then(|| LargeReservation {
-                share: self.large.empty_reservation(group),
+                reservation: self.large.empty_reservation(group),
                 max_bytes,
                 deposit_bytes: self.deposit_bytes.load(Ordering::Relaxed),
             }),
@@ -171,8 +175,8 @@ impl ResponseBudget {
             while slice_start.elapsed() < QUEUE_TIME_SLICE {
                 if partial.reserve(bytes.min(partial.limit())) {
                     if bytes > WRITE_BYTES {
-                        // Responses of equal size replace each other without changing the reserved amount, so
-                        // record the progress here.
+                        // The check below treats an unchanged reserved amount as a stuck client. The amount also stays the same if
+                        // one response replaces another of equal size, so the progress is recorded explicitly.
                         partial.progress.record();
                     }
                     return Ok(partial);
@@ -210,12 +214,13 @@ impl ResponseBudget {
         Ok(counted(response, reservation))
     }
 
-    /// Returns the maximum number of bytes that one group can reserve.
+    /// Returns a group's share: the maximum number of bytes that one group can reserve in the main budget.
     pub fn most(&self) -> usize {
         self.main_budget.max_per_holder()
     }
 
-    /// Checks that there is enough memory to start a write whose response may contain values.
+    /// Fails if the fallback budget could not take a write's response with values. The check runs before the write, because a
+    /// client cannot request that response again.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.write_fallback
             .can_take(group, WRITE_BYTES)
@@ -230,7 +235,7 @@ impl ResponseBudget {
         let reservation = match self.hold(group, bytes) {
             Ok(reservation) => reservation,
             Err(_) => Some(ResponseReservation(Arc::new(ReservedMemory {
-                share: self.write_fallback.take(group, bytes)?,
+                reservation: self.write_fallback.take(group, bytes)?,
                 progress: self.progress(group),
                 _deposit: None,
             }))),
@@ -238,10 +243,10 @@ impl ResponseBudget {
         Some(counted(response, reservation))
     }
 
-    /// Reserves memory for watch events, or returns `None` if the budget lacks the capacity ("room").
+    /// Reserves memory for watch events. Returns `None` if the budget has too little left.
     ///
-    /// A client cannot request events in pages, so events of any size need at most a quarter of a group's share. Large events
-    /// leave a little for small ones, so that stuck watchers do not starve the others.
+    /// The reservation is capped at a quarter of a group's share, because a client cannot split oversized events into pages. A
+    /// large reservation must leave a sixty-fourth of the share free, so that stuck watchers do not starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.main_budget.can_take(group, bytes + self.most() / 64) {
@@ -252,8 +257,8 @@ impl ResponseBudget {
 
     /// Returns `bytes` with a reservation attached, which lasts until they are dropped. The reservation may exceed the budget.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
-        let share = self.main_budget.force_take(group, bytes.len());
-        attach_guard(bytes, share)
+        let reservation = self.main_budget.force_take(group, bytes.len());
+        attach_guard(bytes, reservation)
     }
 }
 
@@ -281,31 +286,31 @@ impl PartialResponse {
         } else {
             0
         };
-        self.share.grow_leaving(bytes, headroom)
+        self.reservation.grow_leaving(bytes, headroom)
     }
 
     /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither.
     fn move_to_large(&mut self, bytes: usize) -> bool {
         let fits = |large: &mut LargeReservation| {
-            let has_both = large.share.grow_to(bytes) && self.share.grow_to(large.deposit_bytes);
+            let has_both = large.reservation.grow_to(bytes) && self.reservation.grow_to(large.deposit_bytes);
             if !has_both {
-                large.share.shrink_to(0);
+                large.reservation.shrink_to(0);
             }
             has_both
         };
         let Some(large) = self.large.take_if(fits) else {
             return false;
         };
-        self.share.shrink_to(large.deposit_bytes);
-        self.deposit = Some(std::mem::replace(&mut self.share, large.share));
+        self.reservation.shrink_to(large.deposit_bytes);
+        self.deposit = Some(std::mem::replace(&mut self.reservation, large.reservation));
         self.max_bytes = large.max_bytes;
         true
     }
 
-    /// Returns the size to wait for after [`Self::add`] has failed, or `None` if the response exceeds every budget.
+    /// Returns the size that a retry should reserve after [`Self::add`] has failed, or `None` if the response exceeds every budget.
     pub(crate) fn wanted(&self) -> Option<usize> {
-        // A response that grew step by step may grow further.
-        let wanted = self.bytes + self.bytes / 8 + self.share.amount();
+        // The final size is not known yet, so the retry reserves a margin.
+        let wanted = self.bytes + self.bytes / 8 + self.reservation.amount();
         let max_bytes = [self.max_bytes, self.limit()]
             .into_iter()
             .find(|max_bytes| self.bytes <= *max_bytes)?;
@@ -326,10 +331,10 @@ impl PartialResponse {
 
     /// Finishes the response, and returns its reservation. A small response needs none.
     pub fn end(mut self) -> Option<ResponseReservation> {
-        self.share.shrink_to(self.bytes);
+        self.reservation.shrink_to(self.bytes);
         (self.bytes >= UNIT_BYTES).then(|| {
             ResponseReservation(Arc::new(ReservedMemory {
-                share: self.share,
+                reservation: self.reservation,
                 progress: self.progress,
                 _deposit: self.deposit,
             }))
@@ -357,7 +362,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[tokio::test]
-    async fn reads_without_room_wait_and_groups_take_turns() -> Result<(), Status> {
+    async fn waiting_reads_of_different_groups_take_turns() -> Result<(), Status> {
         let budget = ResponseBudget::new(16 * MIB);
         let blocker = budget.hold(GroupId(9), 11 * MIB)?;
         let served = parking_lot::Mutex::new(Vec::new());
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_queue_that_moves_is_not_stuck() -> Result<(), Status> {
+    async fn a_long_wait_is_not_refused_while_the_queue_advances() -> Result<(), Status> {
         let budget = ResponseBudget::new(16 * MIB);
         let read = || Box::pin(budget.wait_for(GROUP, 11 * MIB));
         let (first, mut second, mut third) = (read().await?, read(), read());
@@ -389,7 +394,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lists_leave_room_for_a_get_of_their_group() {
+    async fn large_ranges_leave_memory_for_a_single_key_read() {
         let budget = ResponseBudget::new(256 * MIB);
         let lists: Vec<_> = std::iter::from_fn(|| budget.hold(GroupId(1), 3 * MIB).ok()).collect();
         assert!(lists.len() >= 60);
@@ -401,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn large_answers_have_a_bound_together() {
+    fn the_total_size_of_large_responses_is_bounded() {
         let budget = ResponseBudget::new(16 * MIB);
         let refusal = |bytes| budget.hold(GROUP, bytes).unwrap_err().message().to_owned();
         assert!(refusal(12 * MIB + 1).contains("in pages"));
@@ -417,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_counted_as_long_as_its_bytes_are_somewhere() {
+    fn a_reservation_lasts_until_the_last_slice_is_dropped() {
         let budget = ResponseBudget::new(MIB);
         let part = budget.count(GROUP, vec![0; MIB].into()).slice(..1);
         assert!(budget.room_for(GROUP, 1).is_none());
@@ -426,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_read_holds_its_deposit_until_the_client_has_it() -> Result<(), Status> {
+    fn a_large_read_keeps_its_deposit_until_the_response_is_dropped() -> Result<(), Status> {
         let budget = ResponseBudget::new(16 * MIB);
         budget.resize_large(19 * MIB, 8 * MIB);
         let [mut refused, mut large] = [(); 2].map(|()| budget.begin_read(GROUP));
@@ -442,7 +447,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_beyond_its_share_waits_for_the_room_of_large_ones() -> Result<(), Status> {
+    async fn an_oversized_read_waits_for_the_large_read_budget() -> Result<(), Status> {
         let budget = ResponseBudget::new(16 * MIB);
         budget.resize_large(30 * MIB, 0);
         let [mut first, mut second, mut small] = [(); 3].map(|()| budget.begin_read(GROUP));

@@ -1,8 +1,11 @@
-//! Turns the nodes' reports into a list of problems, each with its cause and the commands that fix it.
+//! Turns the nodes' reports into the web console's list of problems, each with its cause and the commands that fix it.
 //!
-//! A problem's severity is a [`Health`] value, so `Quota` or `NoLeader` can also rate a problem of another kind. A node's `silence`
-//! is the reason why it does not respond to the console, and is empty if it does. The directory is the group that lists all nodes
-//! and groups.
+//! Problems reuse the [`Health`] values of groups as severity levels. From mild to severe, these are `Degraded`, `Lagging`,
+//! `Quota`, `Damaged` and `NoLeader`. An expiring certificate, for example, has the severity `Quota`.
+//!
+//! The field `Node::silence` holds the error of a node that does not respond to the console, and is empty for all other nodes.
+//!
+//! The *directory* is the Raft group that lists all nodes and groups. Its *planner* replaces the replicas of failed nodes.
 
 mod clock;
 mod conflict;
@@ -81,7 +84,7 @@ pub(super) fn is_up(id: u32, nodes: &[Node]) -> bool {
         .any(|node| node.node_id == id && !is_down(node))
 }
 
-/// Returns a command line that any enrolled node can serve, with the endpoint of a node that responds.
+/// Returns a command line whose endpoint is the first responding node. It suits commands that any node of the cluster can serve.
 fn command(subcommand: &str, nodes: &[Node]) -> String {
     let first = nodes.iter().find(|node| node.silence.is_empty());
     let endpoint_flag = endpoints(nodes, |id| first.is_some_and(|first| first.node_id == id));
@@ -168,6 +171,7 @@ fn label(id: u32, name: &str) -> String {
 ///
 /// No warning is given if this node reaches the directory's leader.
 fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
+    // Leader id 0 means that no leader is known.
     if directory.is_some_and(|directory| directory.survey.leader != 0) {
         return None;
     }
@@ -189,8 +193,10 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
 }
 
 /// Returns the cluster's problems, the worst first.
+///
 /// A node that is down is reported once, and not for each group that it degrades.
-/// `full` has the names of the groups at their quota, and `alarmed` the groups with an etcd alarm.
+///
+/// `full` maps the ids of the groups at their quota to their names. `alarmed` has the ids of the groups with an etcd alarm.
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
@@ -208,7 +214,7 @@ pub(super) fn of_cluster(
     problems.extend(responding.clone().filter_map(clock::of_node));
     problems.extend(responding.clone().filter_map(memory::of_node));
     problems.extend(responding.flat_map(|node| serving::of_node(node, nodes)));
-    // The groups' states are newer than `full`, so both must agree.
+    // `full` may be out of date, so a group counts as full only if its current health agrees.
     let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);
     for (health, effect) in [
         (Health::NoLeader, "Its clients cannot write."),
@@ -251,6 +257,7 @@ pub(super) fn of_cluster(
         }));
     }
     if let Some(directory) = directory {
+        // These are the problems that the directory's leader sees.
         problems.extend(planner::of_survey(directory, nodes));
     }
     problems.extend(serving::without_progress(nodes));
@@ -303,6 +310,7 @@ fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Pro
             Vec::new(),
         );
     }
+    // If the directory knows the node, `outlook` describes what the planner will do about the failure.
     if let Some((health, outlook)) = state.map(planner::outlook) {
         return problem(
             health,
@@ -314,6 +322,7 @@ fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Pro
     let mut cause = format!(
         "Its groups are missing a member. It does not answer at {raft_address}: {silence}."
     );
+    // The version comes from the node's own report, so it is empty if the console has no such report.
     if node.version.is_empty() {
         cause += " Groups without a replica on a running node are not shown.";
     }
@@ -341,6 +350,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));
     if !node.silence.is_empty() {
+        // A machine that has lost its disk returns under a new node id. `healing_seat` reports that case for the old id.
         let healing = directory.and_then(|it| planner::healing_seat(id, it, nodes));
         return healing.or_else(|| Some(of_silent_node(node, nodes, state)));
     }
@@ -405,6 +415,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             &format!("{} are free.", ByteSize(free)),
             free_space(),
         ),
+        // The remaining possible problem is that the node's reports do not reach the directory's leader.
         (NodeCondition::Serving, ..) => planner::unheard(id, state?),
     }
 }

@@ -1,8 +1,10 @@
 //! Combines all ready responses of a connection into one socket write, like `TCP_CORK`.
 //!
-//! The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three system calls.
-//! Each response also wakes the connection's task, which runs next, so a hundred responses would take a hundred system calls.
-//! A write is therefore delayed until all runnable tasks have run.
+//! Two effects would otherwise cause many system calls:
+//! - The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three writes.
+//! - Each response wakes the connection's task, which Tokio runs next, so a hundred responses would take a hundred writes.
+//!
+//! The bytes are therefore buffered until all runnable tasks have run.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -21,7 +23,7 @@ use tokio::task::yield_now;
 const MAX_BUFFER_BYTES: usize = 32 << 10;
 const INITIAL_BUFFER_BYTES: usize = 8 << 10;
 
-/// A stream whose flushes take effect in [`Self::drive`].
+/// A stream that buffers its writes. Only [`Self::drive`] flushes them.
 pub(super) struct Corked<S>(Arc<Mutex<Shared<S>>>);
 
 struct Shared<S> {
@@ -30,7 +32,8 @@ struct Shared<S> {
     buffer: BytesMut,
 }
 
-/// Signals that all runnable tasks have run. It has its own waker, because responses wake the writer earlier.
+/// Signals that all runnable tasks have run. It is a separate waker, because each new response also wakes the connection's task,
+/// and such a wake-up must not trigger the write.
 #[derive(Default)]
 struct YieldSignal {
     has_fired: AtomicBool,
@@ -90,6 +93,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
                 }
             }
             let drained = shared.poll_drain(cx);
+            // Once the buffer is empty, the next write must yield again.
             has_yielded &= !shared.buffer.is_empty();
             if let Poll::Ready(Err(error)) = drained {
                 tracing::debug!(%error, "a write to a client has failed");
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
 
     #[tokio::test] // one thread: tasks run in the order in which they became ready
-    async fn flushes_take_effect_together_after_all_tasks_that_are_ready() {
+    async fn flushes_are_combined_until_all_ready_tasks_have_run() {
         let (near, mut far) = duplex(1000);
         let (mut stream, cork) = Corked::pair(near);
         let shared = Arc::clone(&cork.0);

@@ -1,7 +1,7 @@
 //! Listens on the ports that are dedicated to single groups.
 //!
-//! A node listens on the port of each group whose state it has. A node that is enrolled in the directory (the cluster's metadata)
-//! listens on the ports of all groups.
+//! A node listens on the port of each group whose data it stores. A node that is registered in the cluster's metadata group (the
+//! directory) listens on the ports of all groups.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -18,8 +18,9 @@ use crate::groups::{Backend, NodeParts};
 /// The delay before a port that could not be opened is tried again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Opens and closes ports to match the groups' options, until the future is dropped.
+/// Keeps the open ports in line with the groups' port settings, until the future is dropped.
 pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
+    // The backend provides the wanted ports, and keeps their states for status requests.
     let backend = node.gate.backend();
     let (mut port_changes, mut records) =
         (node.host.machine().ports(), backend.records().changes());
@@ -70,6 +71,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
                 .to_string())
             };
             let state = opening.await;
+            // A failure is logged only when it is new.
             if let Err(failure) = &state
                 && backend.port_state(group, port).as_ref() != Some(&state)
             {

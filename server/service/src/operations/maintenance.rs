@@ -14,6 +14,7 @@ impl Operations {
     /// Takes a snapshot of the group's applied state, unless the last snapshot covers it.
     pub async fn snapshot_of(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let status = self.group(group).await?;
+        // A witness is a voter that stores no data.
         if status.member_role == Some(MemberRole::Witness) {
             return Err(Status::failed_precondition(format!(
                 "node {} is a witness of group {group}: it has no state to make a snapshot of",
@@ -26,8 +27,7 @@ impl Operations {
             .await
     }
 
-    /// Takes a snapshot, and compacts the group's log up to it. A witness (a voter without data) has no snapshot, and compacts all
-    /// applied entries.
+    /// Takes a snapshot, and compacts the group's log up to it. A witness has no snapshot, and compacts all applied entries.
     ///
     /// Returns the first index that remains.
     pub async fn compact(&self, group: GroupId) -> Result<Index, Status> {
@@ -44,7 +44,7 @@ impl Operations {
         Ok(status.first)
     }
 
-    /// Transfers all leaderships of this node, concurrently.
+    /// Transfers the leadership of all groups that this node leads, concurrently.
     pub async fn drain(&self) -> DrainResponse {
         // `moved` counts the transferred leaderships. `kept` has the others, each with the reason.
         let HandedOver { moved, kept } = self.node.host.drain(OPERATION_TIMEOUT).await;
@@ -58,7 +58,7 @@ impl Operations {
         }
     }
 
-    /// Makes a voter with data the leader of its group.
+    /// Makes `to` the leader of the group. Fails if that node is not a voter, or is a witness.
     pub async fn transfer_leadership(
         &self,
         group: GroupId,

@@ -1,10 +1,8 @@
-//! The procedures behind the node's own services and etcd's membership calls.
+//! The administrative operations of a node. Both its own gRPC services and etcd's membership calls use them.
 //!
-//! An operation retries until this node sees its result, so a caller may repeat one that was cut off.
+//! An operation retries until its result is visible on this node. A caller may safely repeat an interrupted operation.
 //!
-//! `Node::assemble` builds one `Operations` from the node's parts, the client of the cluster's directory and the uploader of the
-//! backup. All gRPC
-//! services call that one value, so no service needs to hold another.
+//! All gRPC services share one `Operations` value, so no service depends on another.
 
 mod adding;
 mod backup;
@@ -42,11 +40,12 @@ const POLLS_PER_REQUEST: u32 = 50;
 /// The operations of a running node. Its services share one value.
 pub(crate) struct Operations {
     pub node: NodeParts,
-    /// The node's client of the cluster's directory.
+    /// The node's client of the cluster's directory, which is the Raft group that stores the records of all nodes and groups.
     pub agent: Arc<Agent>,
-    /// The uploader of the continuous backup. `None` if the node has no bucket.
+    /// The uploader of the continuous backup. `None` if no backup bucket is configured.
     pub shipper: Option<Arc<Shipper>>,
-    /// Permits one import of a group at a time. Of two concurrent imports, one would start the group with the other's state.
+    /// Permits one import (the creation of a replica from a backup) at a time for each group. With two concurrent imports, one
+    /// would start the group with the other's state.
     imports: ConcurrencyLimit,
 }
 
@@ -55,6 +54,7 @@ impl Operations {
         let backup = node.gate.settings().backup.clone().zip(bucket);
         let shipper = backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket));
         Arc::new(Self {
+            // The agent uses the shipper to look up in the backup which group ids were already assigned.
             agent: Agent::new(node.clone(), shipper.clone().map(|it| it as _)),
             shipper,
             node,

@@ -26,7 +26,7 @@ struct Object {
     descriptor: MessageDescriptor,
     /// The encoded fields that are not written yet.
     rest: Bytes,
-    /// The field that was written last, and whether it is a list.
+    /// The number of the field that was written last, and whether it is a list, which still needs its closing bracket.
     last_field: Option<(u32, bool)>,
 }
 
@@ -67,7 +67,7 @@ impl ResponseWriter {
 }
 
 /// The result of writing a field. If the field's value is a message, this holds that message, which must be written next.
-struct Written(Option<Object>);
+struct FieldWritten(Option<Object>);
 
 impl Object {
     fn new(descriptor: MessageDescriptor, rest: Bytes) -> Self {
@@ -79,12 +79,12 @@ impl Object {
     }
 
     /// Writes the next field. Returns `None` if the bytes are malformed.
-    fn write_field(&mut self, out: &mut String) -> Option<Written> {
+    fn write_field(&mut self, out: &mut String) -> Option<FieldWritten> {
         let (number, wire) = decode_key(&mut self.rest).ok()?;
         let Some(field) = self.descriptor.get_field(number) else {
             // Skip an unknown field. It comes from a newer node that has served a forwarded call.
             skip_field(wire, number, &mut self.rest, DecodeContext::default()).ok()?;
-            return Some(Written(None));
+            return Some(FieldWritten(None));
         };
         let current = (number, field.is_list());
         match self.last_field.replace(current) {
@@ -100,13 +100,13 @@ impl Object {
         let kind = field.kind();
         if wire == WireType::Varint {
             write_number(out, &kind, decode_varint(&mut self.rest).ok()?)?;
-            return Some(Written(None));
+            return Some(FieldWritten(None));
         }
         let length = usize::try_from(decode_varint(&mut self.rest).ok()?).ok()?;
         let is_complete = wire == WireType::LengthDelimited && length <= self.rest.len();
         let mut value = is_complete.then(|| self.rest.split_to(length))?;
         match kind {
-            Kind::Message(descriptor) => return Some(Written(Some(Self::new(descriptor, value)))),
+            Kind::Message(descriptor) => return Some(FieldWritten(Some(Self::new(descriptor, value)))),
             Kind::Bytes => {
                 out.push('"');
                 BASE64_STANDARD.encode_string(&value, out);
@@ -123,7 +123,7 @@ impl Object {
                 }
             }
         }
-        Some(Written(None))
+        Some(FieldWritten(None))
     }
 }
 

@@ -1,9 +1,8 @@
 //! Runs the subcommands that list nodes and take them out of service.
 //!
-//! The directory (the cluster's metadata group) stores a mode for each node: active, maintenance, leaving or retired. The API
-//! calls that mode `Wish`.
-//!
-//! The directory's planner moves replicas off a leaving node. A node is silent if it has stopped reporting to the directory.
+//! The directory (the cluster's metadata group) stores a mode for each node, which the API calls `Wish`. The modes are active,
+//! maintenance, leaving and retired. The directory's planner moves all replicas off a leaving node. That node is then retired,
+//! which removes it from the cluster for good.
 
 use indicatif::HumanBytes;
 use multiraft_proto::admin::{DrainRequest, RemoveMemberResponse};
@@ -22,6 +21,7 @@ use crate::cli::record_text::{mode_text, print_changed, print_warnings, time_tex
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
+/// Sets a node's mode. Retiring a node prints its risks first, and asks an interactive user to confirm them.
 pub(super) async fn set_mode(
     what: &'static str,
     args: &NodeModeArgs,
@@ -70,6 +70,7 @@ pub(in crate::cli) async fn decommission(
         ..Changed::default()
     };
     if changed.nodes.is_empty() {
+        // An interactive user must confirm if the node's groups would be spread over fewer failure zones.
         consent::ask(
             what,
             &consent::zone_loss_risks(&directory, args.node()).await?,
@@ -98,7 +99,7 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
         output_error = output_error.take().or(printed.err());
     };
     let options_without_warnings = connection.options().quiet();
-    // Collects the status of the endpoints and their peers, to find the groups that would lose fault tolerance.
+    // The statuses of the endpoints and their peers show which groups would lose fault tolerance.
     if let Ok(mut survey) = Survey::of(&options_without_warnings).await {
         groups::ask_peers(&mut survey, node, &options_without_warnings).await;
         let replicas = survey.statuses.iter().flat_map(|status| &status.groups);
@@ -145,6 +146,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
     for node in &survey.nodes {
         rows.add_row(row(node));
     }
+    // Leader id 0 means that the directory has no leader.
     if survey.leader == 0 {
         print_note(
             "warning: the directory has no leader. The list is this node's copy, without health or load. Groups keep serving, but \
@@ -152,6 +154,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
         );
     }
     print_warnings(&survey.conflicts);
+    // If the table is too wide for the terminal, these columns are hidden in this order.
     let rows = fitted(rows, &["Raft", "leaders", "disk", "zone", "replicas"]);
     print_response(
         "node list",
@@ -163,7 +166,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
 
 fn row(node: &NodeState) -> [String; 9] {
     let record = node.record.clone().unwrap_or_default();
-    // The time is rounded down to whole seconds.
+    // The time since the node's last report to the directory, rounded down to whole seconds.
     let silence = time_text(node.silence_millis / 1000 * 1000);
     let health = match node.health() {
         _ if record.wish() == Wish::Retired => String::new(),
@@ -204,7 +207,7 @@ fn summary(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return format!("{count}. The directory is on {voters}, and has no leader.");
     }
-    // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that the planner has stopped.
+    // `guarded_cells` lists the sets of nodes in which so many have failed that the planner has stopped moving replicas.
     let planner = if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
         "\nThe planner is paused: `multiraft cluster resume` starts it."
     } else if !survey.guarded_cells.is_empty() {

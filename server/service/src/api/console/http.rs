@@ -114,6 +114,7 @@ fn check_origin(node: &NodeParts, head: &Parts) -> Result<(), Status> {
     let is_own_host = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
         || host == "localhost"
         || host.eq_ignore_ascii_case(host_of(&node.about.api_address));
+    // `access()` is `Some` if clients must authenticate.
     if is_own_host || node.about.has_tls || node.gate.backend().access().is_some() {
         return Ok(());
     }
@@ -149,6 +150,7 @@ async fn serve_json(
     json: impl Future<Output = Result<Bytes, Status>>,
 ) -> Response {
     let admitted = authorize(node, head.uri.path(), head);
+    // `check_node_port` refuses a request that has arrived on a port dedicated to a single group.
     if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
         return error_response(&status);
     }

@@ -1,7 +1,7 @@
-//! Offers a forwarded call to one member after another, until one accepts it.
+//! Forwards a client's call to another node, by offering it to one member of its group after another until one accepts it.
 //!
-//! A member that declines reports its [`Fitness`], which says how well its replica can serve. If all members decline, the call is
-//! offered again to the best of them, as a last resort.
+//! The `Route` lists the members to try. A member that declines reports its [`Fitness`], which says how well its replica can
+//! serve. If all members decline, the call is offered again to the best of them, as a last resort.
 
 use std::time::Instant;
 
@@ -29,24 +29,25 @@ use crate::telemetry::calls::code_in;
 /// A call that no node has accepted yet.
 pub(super) struct Offer<'a> {
     forwarder: &'a Forwarder,
+    /// The request's method, URI and headers.
     pub head: Parts,
     /// The request's body.
     upload: Upload,
     method: Method,
     client: Credentials,
-    /// The call's share of its client's memory budget.
+    /// The client's call, against whose memory budget large headers are counted.
     call: &'a OpenCall,
     started_at: Instant,
-    /// Tracks a KV call, so that a slow member is tried later next time.
+    /// Records which members are slow to serve a KV call, so that later calls try those members last.
     attempt: Option<Attempt<'a>>,
 }
 
-/// The outcome of one pass over a route.
+/// The outcome of offering a call to all members of a route.
 pub(super) enum OfferOutcome {
     Accepted(Response<Body>),
     /// A member may accept the call soon.
     Retry,
-    /// No member is better than this node.
+    /// This node should handle the call itself, because no member can serve it better.
     Local,
 }
 
@@ -54,7 +55,7 @@ pub(super) enum OfferOutcome {
 enum MemberReply {
     Accepted(Response<Body>),
     Declined(Fitness),
-    /// The member has stopped responding. The call is safe to repeat.
+    /// The member is slow or down, and has not received the call. The call is safe to repeat.
     Overdue,
 }
 
@@ -84,10 +85,10 @@ impl<'a> Offer<'a> {
 
     /// Offers the call to each member, and then again to those that would accept it as a last resort.
     ///
-    /// A member without a leader would refuse a stream that needs one, so such a stream waits. Otherwise:
-    /// 1. the leader dies, and its forwarded watches end;
-    /// 2. the client resumes them at once, during the election;
-    /// 3. etcd's client treats "no leader" as final, and a Kubernetes API server lists all its objects again.
+    /// During an election, a stream that requires a leader is retried later instead. This prevents the following sequence:
+    /// 1. The leader dies, and the watches that were forwarded to it end.
+    /// 2. The client resumes them at once, and a member refuses them with "no leader".
+    /// 3. etcd's client treats that error as final, so a Kubernetes API server lists all its objects again.
     pub async fn make(&mut self, route: &Route) -> Result<OfferOutcome, Status> {
         let Some(mut head) = self.outgoing(route)? else {
             return self
@@ -127,6 +128,7 @@ impl<'a> Offer<'a> {
                 return Ok(OfferOutcome::Accepted(response));
             }
         }
+        // This node cannot serve the call. A retry may succeed if the cluster's metadata lists the members, or if one was slow.
         if local_fitness == Fitness::Unable && !has_timed_out && (route.is_recorded || is_overdue) {
             Ok(OfferOutcome::Retry)
         } else if self.is_handled_locally(route) {
@@ -142,8 +144,8 @@ impl<'a> Offer<'a> {
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
-    /// Returns whether this node handles a call that no member accepts. If the directory (the cluster's metadata) has no record
-    /// of the group, the local error is the most informative.
+    /// Returns whether this node handles a call that no member accepts. It does so if it has a usable replica. It also does so if
+    /// the cluster's metadata has no record of the group, because the local error is then the most informative.
     fn is_handled_locally(&self, route: &Route) -> bool {
         self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
     }
@@ -152,6 +154,7 @@ impl<'a> Offer<'a> {
     fn outgoing(&self, route: &Route) -> Result<Option<Parts>, Status> {
         let (forwarder, group) = (self.forwarder, route.group.as_ref());
         let mut headers = self.client.headers(&self.head, group)?;
+        // The directory id names the cluster in which this node has looked up the receiver.
         if let Ok(cluster) = forwarder.agent.cluster() {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
         }
@@ -166,7 +169,8 @@ impl<'a> Offer<'a> {
         self.method.has_request_stream() || self.method.has_response_stream()
     }
 
-    /// Charges a request head to its client's memory budget, and returns the kind of tunnel (lane) to send it on.
+    /// Counts a request head against its client's memory budget, and chooses its `Lane`. Nodes use separate connections (lanes)
+    /// for unary calls, for streams, and for calls with large headers.
     fn lane(&self, head: &Parts) -> Result<Lane, Status> {
         let bytes = envelope::head_bytes(head);
         if bytes > LARGE_HEAD_BYTES as usize {
@@ -185,6 +189,7 @@ impl<'a> Offer<'a> {
         }
     }
 
+    /// Sends the call to one member.
     async fn try_member(
         &mut self,
         route: &Route,
@@ -192,6 +197,7 @@ impl<'a> Offer<'a> {
         head: &Parts,
         lane: Lane,
     ) -> Result<MemberReply, BackendError> {
+        // `pass_to` marks the previously tried member as slow.
         if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
             let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
@@ -232,6 +238,7 @@ impl<'a> Offer<'a> {
         {
             attempt.succeed();
         }
+        // A bidirectional stream sends its messages only after a member has accepted it.
         self.upload.start(body_sender);
         Ok(MemberReply::Accepted(response))
     }
@@ -240,7 +247,8 @@ impl<'a> Offer<'a> {
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
 fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // A lock or an election may have entered its wait queue before the replica left, so it must not be repeated.
+        // `ELSEWHERE` marks a call that another node can serve. A lock or an election (`Recipe`) is not repeated even then,
+        // because it may have entered its wait queue before the replica left the group.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {
         Some(Fitness::FullLeader)

@@ -1,8 +1,8 @@
 //! Declines forwarded calls while the node is starting.
 //!
-//! The Raft port, which carries the tunnels for forwarded calls, opens before the groups have applied their logs. Each call is
-//! declined meanwhile, so that its sender tries the next member at once. If the tunnel were queued instead, a write would wait
-//! until it times out with an unknown outcome.
+//! Peers forward client calls through *tunnels*, which are HTTP/2 connections to the Raft port. That port opens before the groups
+//! have applied their logs. Each call is declined meanwhile, so that its sender tries the next member at once. If the tunnel were
+//! left waiting instead, a write would time out with an unknown outcome.
 
 use std::convert::Infallible;
 
@@ -22,7 +22,8 @@ use super::{DECLINED, with_flag};
 use crate::methods::Method;
 use crate::net::dispatch::builders;
 
-/// Declines all calls until the dispatcher takes over the transport's tunnels. The peers then dial again.
+/// Declines all calls until the channel closes, which happens when the started node takes over new tunnels. The open tunnels are
+/// then shut down, and the peers dial again.
 pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
     let ((stop, stopped), mut connections) = (watch::channel(()), JoinSet::new());
     while let Some(tunnel) = tunnels.recv().await {
@@ -51,7 +52,7 @@ async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
 }
 
 async fn decline(mut request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-    // Read the request first, because frames for an ended stream count as errors of the connection.
+    // The request is read first, because HTTP/2 frames that arrive for an ended stream count as connection errors.
     if !Method::of(request.uri().path()).has_request_stream() {
         while let Some(Ok(_)) = request.frame().await {}
     }

@@ -1,4 +1,6 @@
-//! Delivers credentials in two steps. Staging does all work that is likely to fail, and publishing only renames or prints.
+//! Writes a group's client credentials to files or to standard output.
+//!
+//! The output takes two steps. Staging does all work that is likely to fail. Publishing then only renames files or prints.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -24,7 +26,7 @@ pub(super) enum Existing {
 pub(super) struct Staged {
     /// The temporary path and the final path of each file.
     files: Vec<(TempPath, PathBuf)>,
-    /// The Secrets, if they go to standard output instead of files.
+    /// The Kubernetes Secrets, if they go to standard output instead of files.
     stdout_text: Option<String>,
     /// See [`Self::usage`].
     usage: String,
@@ -103,6 +105,7 @@ impl Staged {
         }
         let mut paths = Vec::new();
         for (staged, path) in self.files {
+            // A file with a private key is added to the `.gitignore` in its directory.
             ignore_if_secret(&path);
             staged
                 .persist(&path)
