@@ -256,7 +256,9 @@ pub fn plan(
                 TimeLookup::Exact(moment, ended) if moment.revision >= first.revision => {
                     Some((moment, ended))
                 }
-                TimeLookup::Exact(moment, _) => return Err(gap_error(line, point, moment.revision)),
+                TimeLookup::Exact(moment, _) => {
+                    return Err(gap_error(line, point, moment.revision));
+                }
                 TimeLookup::Approximate(moment, ended) => {
                     let plan = plan_from_chain(line, point, moment, ended)
                         .ok_or_else(|| gap_error(line, point, moment.revision))?;
@@ -265,7 +267,9 @@ pub fn plan(
                         ..plan
                     });
                 }
-                TimeLookup::MissingRevision(revision) => return Err(gap_error(line, point, revision)),
+                TimeLookup::MissingRevision(revision) => {
+                    return Err(gap_error(line, point, revision));
+                }
             },
         };
         if let Some((moment, ended)) = found.filter(|(moment, _)| moment.revision >= first.revision)

@@ -108,7 +108,11 @@ impl Archive {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
         let is_expired = |it: &Listed<RecordsName>| keep.is_expired(it.name.time, it.stored, now);
-        let Some(last_expired) = keep.leading_expired(&objects, now).iter().rposition(is_expired) else {
+        let Some(last_expired) = keep
+            .leading_expired(&objects, now)
+            .iter()
+            .rposition(is_expired)
+        else {
             return Ok(());
         };
         // The anchor is the newest expired copy that is readable.

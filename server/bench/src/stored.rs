@@ -82,7 +82,12 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     };
     let started = Instant::now();
     let bar = ProgressBar::new(args.load.entries);
-    let store = LogStore::open(&dir.join(LOG_DIR), Writes::default(), args.load.payload, stop)?;
+    let store = LogStore::open(
+        &dir.join(LOG_DIR),
+        Writes::default(),
+        args.load.payload,
+        stop,
+    )?;
     store.load(rounds(&args.load), |entries| bar.inc(entries))?;
     if !args.crash {
         store.close();
@@ -90,7 +95,12 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     bar.finish_and_clear();
     println!("{}", started.elapsed().as_secs_f64());
     if args.with_raw {
-        raw::load(&dir.join(RAW_FILE), rounds(&args.load), args.load.payload, stop)?;
+        raw::load(
+            &dir.join(RAW_FILE),
+            rounds(&args.load),
+            args.load.payload,
+            stop,
+        )?;
     }
     if args.crash {
         std::process::exit(0); // simulates a crash: the log is not closed

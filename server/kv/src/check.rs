@@ -245,13 +245,19 @@ mod tests {
             (vec![put("c"), delete("a", "c")], Ok(())),
             (vec![delete("a", "c"), delete("b", "")], Ok(())),
             (vec![nested_txn(vec![put("a")], vec![put("a")])], Ok(())),
-            (vec![nested_txn(vec![put("a")], vec![]), put("a")], duplicate),
+            (
+                vec![nested_txn(vec![put("a")], vec![]), put("a")],
+                duplicate,
+            ),
             (
                 vec![nested_txn(vec![], vec![delete("a", "")]), put("a")],
                 duplicate,
             ),
             (
-                vec![nested_txn(vec![put("a")], vec![]), nested_txn(vec![put("a")], vec![])],
+                vec![
+                    nested_txn(vec![put("a")], vec![]),
+                    nested_txn(vec![put("a")], vec![]),
+                ],
                 duplicate,
             ),
         ] {

@@ -220,7 +220,11 @@ impl Draft<'_> {
     /// Returns the branch that a transaction takes. Comparisons see the store as it was before the request.
     fn branch<'b>(&self, request: &'b TxnRequest) -> &'b [RequestOp] {
         let keys = self.base.revisions.last().unwrap();
-        if request.compare.iter().all(|compare| comparison_holds(keys, compare)) {
+        if request
+            .compare
+            .iter()
+            .all(|compare| comparison_holds(keys, compare))
+        {
             &request.success
         } else {
             &request.failure
@@ -281,7 +285,10 @@ impl Draft<'_> {
         let keys = self.base.revisions.last().unwrap();
         TxnResponse {
             header: Some(ResponseHeader::default()),
-            succeeded: request.compare.iter().all(|compare| comparison_holds(keys, compare)),
+            succeeded: request
+                .compare
+                .iter()
+                .all(|compare| comparison_holds(keys, compare)),
             responses,
         }
     }

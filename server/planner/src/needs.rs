@@ -164,7 +164,9 @@ impl GroupCheck<'_> {
         // A voter that is down is replaced first, because it blocks the move of any other voter.
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
         let removal_candidates = std::iter::once(down.or(least_useful)).chain(extra().map(Some));
-        most_feasible(removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)))
+        most_feasible(
+            removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)),
+        )
     }
 
     /// Finds a move that spreads the voters over more zones.

@@ -105,7 +105,8 @@ impl Shares {
         let (per_zone, remainder) = spread_over_zones(&nodes, voters);
         for zone in self.zones.values_mut() {
             zone.min_replicas += groups * zone.nodes.min(per_zone) as f64;
-            zone.max_replicas += groups * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
+            zone.max_replicas +=
+                groups * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
         }
     }
 
@@ -139,7 +140,10 @@ impl Shares {
 pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut per_zone, mut remainder) = (0, voters);
     loop {
-        let zones = nodes_by_zone.iter().filter(|nodes| **nodes > per_zone).count();
+        let zones = nodes_by_zone
+            .iter()
+            .filter(|nodes| **nodes > per_zone)
+            .count();
         if zones == 0 || zones > remainder {
             return (per_zone, remainder);
         }

@@ -213,7 +213,7 @@ impl Node {
         let (bucket, bucket_closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
         // An index that would exceed the memory limit must not be loaded. The limit is set before the log is replayed.
-        memory::bound_loads(&machine);
+        memory::limit_index_loading(&machine);
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
         machine.hold_leases_of(records.imports());
@@ -233,7 +233,7 @@ impl Node {
         let about = about(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         // The event hub learns which groups this node has left, and their last known members.
-        events.left_to(left_groups(&log, config.node));
+        events.record_left_groups(left_groups(&log, config.node));
         let mut waker_tasks = JoinSet::new();
         waker_tasks.spawn_boxed(events.waking());
         waker_tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
@@ -292,7 +292,8 @@ impl Node {
         operations.agent.spawn(&mut background);
         let clock_check = clocks::spawn(&parts, &mut background);
         // The continuous backup ("shipping") starts after the first comparison of this node's clock with those of its peers.
-        let shipping = backup::Shipping::start(operations.shipper.clone().zip(bucket_closer), clock_check);
+        let shipping =
+            backup::Shipping::start(operations.shipper.clone().zip(bucket_closer), clock_check);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
@@ -300,7 +301,14 @@ impl Node {
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
-        let server = serve(&operations, health_service, metrics_page, console, port, stopped)?;
+        let server = serve(
+            &operations,
+            health_service,
+            metrics_page,
+            console,
+            port,
+            stopped,
+        )?;
         let about = &parts.about;
         tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
         Ok(Self {

@@ -216,7 +216,10 @@ mod tests {
         assert_eq!(revocation_counts()?, [3]);
         for damaged in [Vec::new(), std::fs::read(old.join("ca.crl"))?] {
             std::fs::write(new.join("ca.crl"), damaged)?;
-            assert!(newest_crls(new, CLIENT_CA).is_err(), "it passes as a first run");
+            assert!(
+                newest_crls(new, CLIENT_CA).is_err(),
+                "it passes as a first run"
+            );
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use super::data_dir::Restored;
 use super::flags::Flags;
 use super::translate::{PEER_PORT, Setup};
 use super::url::Url;
-use super::{NAME, or_directory_failure, refused};
+use super::{NAME, refused, with_data_dir_context};
 use crate::cli::Failure;
 
 /// How long a joining member waits until a peer lists it in the membership.
@@ -197,12 +197,12 @@ pub(super) async fn start_plan(
     stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
     // `setup.directory` is the data directory, into which a snapshot may have been restored.
-    if let Some(restored) = or_directory_failure(setup, setup.directory.restored())? {
+    if let Some(restored) = with_data_dir_context(setup, setup.directory.restored())? {
         if restored.members.is_some() || !setup.cluster.joins_existing || setup.forces_new_cluster {
             return restore_plan(setup, restored, stored_cluster_id).await;
         }
         // A member that joins gets its data from the cluster, so the restored files are only moved aside.
-        or_directory_failure(setup, setup.directory.move_restored_files())?;
+        with_data_dir_context(setup, setup.directory.move_restored_files())?;
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
@@ -249,13 +249,13 @@ async fn restore_plan(
         cluster.members = vec![cluster.own.clone()];
     }
     let digest = tokio::task::spawn_blocking(move || restored_digest(&database)).await;
-    cluster.token.extend(or_directory_failure(
+    cluster.token.extend(with_data_dir_context(
         setup,
         digest.unwrap_or_else(|error| Err(error.into())),
     )?);
     let (identity, members) =
         initial_identity_and_members(setup, &cluster, stored_cluster_id).await?;
-    let database = or_directory_failure(setup, setup.directory.move_restored_files())?;
+    let database = with_data_dir_context(setup, setup.directory.move_restored_files())?;
     tracing::info!(database = %database.display(), "importing the restored database");
     Ok(StartPlan {
         identity,

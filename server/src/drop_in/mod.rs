@@ -73,7 +73,7 @@ fn refused(message: String) -> Failure {
 }
 
 /// Converts an I/O error into a failure that names the data directory.
-fn or_directory_failure<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
+fn with_data_dir_context<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
     result.map_err(|error| refused(format!("{}: {error}", setup.directory.root.display())))
 }
 
@@ -109,7 +109,7 @@ impl EtcdArgs {
             .warnings
             .iter()
             .for_each(|warning| tracing::warn!("{warning}"));
-        setup.config.data_dir = or_directory_failure(&setup, setup.directory.prepare())?;
+        setup.config.data_dir = with_data_dir_context(&setup, setup.directory.prepare())?;
         setup
             .self_signed
             .iter()
@@ -136,7 +136,7 @@ impl EtcdArgs {
                 .map_err(|error| Failure::node(NAME, error))?;
             // The old files move to a subfolder, and are not deleted.
             let removed_dir =
-                or_directory_failure(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
+                with_data_dir_context(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
             tracing::warn!(remains = %removed_dir.display(), "the member was removed and added again, and joins with its new id");
         }
     }
@@ -182,7 +182,7 @@ async fn run_member(
         }
     };
     // Without the placeholder of etcd's database file, start scripts see that the member has no data.
-    or_directory_failure(setup, setup.directory.remove_placeholder())?;
+    with_data_dir_context(setup, setup.directory.remove_placeholder())?;
     if is_restarting
         && !setup.forces_new_cluster
         && let Some(start_plan) = cluster::rejoin_plan(setup, identity_of(node)).await

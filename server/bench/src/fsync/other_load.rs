@@ -64,7 +64,10 @@ pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchEr
 
 fn disk_load(counters: &Counters, time: Duration) -> Option<String> {
     let rate = |count| count_f64(count) / time.as_secs_f64();
-    let (mib, flushes) = (rate(counters.device_bytes) / MIB, rate(counters.device_flushes));
+    let (mib, flushes) = (
+        rate(counters.device_bytes) / MIB,
+        rate(counters.device_flushes),
+    );
     (mib > IDLE_MIB_PER_S || flushes > IDLE_FLUSHES_PER_S)
         .then(|| format!("wrote {mib:.1} MiB/s to the disk, with {flushes:.0} flushes/s"))
 }

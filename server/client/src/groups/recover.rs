@@ -317,7 +317,10 @@ mod tests {
     /// Plans a recovery in which survivor 3 has the most complete log, and survivors 1 and 2 still have a former membership.
     ///
     /// `roles` are the roles of nodes 1 to 3 in that membership. `last_indexes` are the ends of the logs of nodes 1 and 2.
-    fn with_former_membership(roles: [MemberRole; 3], last_indexes: [u64; 2]) -> Result<Plan, String> {
+    fn with_former_membership(
+        roles: [MemberRole; 3],
+        last_indexes: [u64; 2],
+    ) -> Result<Plan, String> {
         let mut statuses = [(1, last_indexes[0]), (2, last_indexes[1]), (3, 10)]
             .map(|(node, last)| status(node, Role::Follower, (3, last), 0));
         statuses[2].groups[0].membership_index = 10;

@@ -307,7 +307,7 @@ impl Follower {
         let end = [&last.unwrap_or_default()[..], b"\0"].concat();
         let present = self.keys(first.unwrap_or_default(), end.into()).await?;
         let present: BTreeSet<Bytes> = present.kvs.into_iter().map(|kv| kv.key).collect();
-        let txn = replay::with_ranges(revision, events, present).ok_or_else(|| {
+        let txn = replay::transaction_with_ranges(revision, events, present).ok_or_else(|| {
             self.refuse(&format!(
                 "revision {revision} changes {} keys, more than one transaction of a group can",
                 events.len()

@@ -71,7 +71,9 @@ impl Directory {
             } else {
                 // The node is not a voter. The entry stays for as long as the group should avoid that node.
                 let active_move = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
-                age < AVOIDANCE_TIME && unfit.has_failed && active_move.is_none_or(|it| it.to != node)
+                age < AVOIDANCE_TIME
+                    && unfit.has_failed
+                    && active_move.is_none_or(|it| it.to != node)
             }
         });
         let failed = entries.iter().filter(|(_, unfit)| unfit.has_failed);

@@ -54,10 +54,7 @@ pub struct View {
 pub enum Input {
     /// The first input: all records in the directory's log, and those of the node's copy. The log must be read after earlier
     /// leaders can no longer write to it.
-    Loaded {
-        log: Records,
-        copy: Records,
-    },
+    Loaded { log: Records, copy: Records },
     /// A round of the planner, which began at this monotonic time.
     Round(Duration),
     /// An operator's request.

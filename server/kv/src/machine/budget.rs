@@ -40,8 +40,10 @@ impl Budget {
     /// Divides a memory limit: most goes to the indexes, and the smaller shares have fixed upper bounds. While checkpoints lag,
     /// unstored changes can take twice their share.
     pub fn of(memory: u64) -> Self {
-        let deleted_keys =
-            memory.max(MEMORY_FOR_MAX_DELETION).saturating_mul(MAX_DELETED_KEYS) / MEMORY_FOR_MAX_DELETION;
+        let deleted_keys = memory
+            .max(MEMORY_FOR_MAX_DELETION)
+            .saturating_mul(MAX_DELETED_KEYS)
+            / MEMORY_FOR_MAX_DELETION;
         let deletion_bytes = memory;
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         Self {

@@ -53,7 +53,8 @@ fn is_light_delete(group: &Group, delete: &DeleteRangeRequest) -> bool {
 }
 
 fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
-    let needs_only_index = |compare: &Compare| compare.range_end.is_empty() && !compares_value(compare);
+    let needs_only_index =
+        |compare: &Compare| compare.range_end.is_empty() && !compares_value(compare);
     if txn.compare.len() + txn.success.len() + txn.failure.len() > MAX_TXN_PARTS
         || !txn.compare.iter().all(needs_only_index)
     {

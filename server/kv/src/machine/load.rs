@@ -55,7 +55,10 @@ impl Deferred {
     }
 
     fn push(&mut self, batch: &[(GroupId, Entry)]) {
-        self.bytes += batch.iter().map(|(_, entry)| entry.payload.len()).sum::<usize>();
+        self.bytes += batch
+            .iter()
+            .map(|(_, entry)| entry.payload.len())
+            .sum::<usize>();
         let entries = batch.iter().map(|(_, entry)| entry.clone());
         self.entries.get_or_insert_default().extend(entries);
     }

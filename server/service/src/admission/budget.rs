@@ -202,7 +202,8 @@ mod tests {
     #[test]
     fn a_greedy_holder_leaves_room_for_modest_ones() {
         let budget = Budget::new(64);
-        let reserve_all = |holder| -> Vec<_> { std::iter::from_fn(|| budget.take(holder, 1)).collect() };
+        let reserve_all =
+            |holder| -> Vec<_> { std::iter::from_fn(|| budget.take(holder, 1)).collect() };
         let held = [0, 1, 2, 3, 4, 5].map(reserve_all);
         assert_eq!(held.each_ref().map(Vec::len), [48, 4, 2, 1, 1, 1]);
         drop(held);

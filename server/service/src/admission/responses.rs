@@ -73,7 +73,9 @@ impl ResponseReservation {
     /// Returns the handle with which [`super::progress::track`] records that the client is reading. A small response has none.
     pub(super) fn progress(&self) -> Option<Progress> {
         let ReservedMemory {
-            reservation, progress, ..
+            reservation,
+            progress,
+            ..
         } = &*self.0;
         (reservation.amount() > PIECE_BYTES).then(|| progress.clone())
     }
@@ -292,7 +294,8 @@ impl PartialResponse {
     /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither.
     fn move_to_large(&mut self, bytes: usize) -> bool {
         let fits = |large: &mut LargeReservation| {
-            let has_both = large.reservation.grow_to(bytes) && self.reservation.grow_to(large.deposit_bytes);
+            let has_both =
+                large.reservation.grow_to(bytes) && self.reservation.grow_to(large.deposit_bytes);
             if !has_both {
                 large.reservation.shrink_to(0);
             }

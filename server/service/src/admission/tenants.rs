@@ -316,8 +316,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_admitted_scan_waits_until_the_previous_scan_is_paid_for()
-    -> Result<(), BackendError> {
+    async fn an_admitted_scan_waits_until_the_previous_scan_is_paid_for() -> Result<(), BackendError>
+    {
         let tenants = Tenants::new(1 << 20);
         let tenant = tenants.of(GroupId(1), || true);
         tenant.bucket.set_quota(10);

@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn a_stopping_node_uploads_the_groups_it_led_and_newly_led_groups_that_changed() {
-        let [transferred, regained, idle, written, unreadable, new] = [1, 2, 3, 4, 5, 6].map(GroupId);
+        let [transferred, regained, idle, written, unreadable, new] =
+            [1, 2, 3, 4, 5, 6].map(GroupId);
         let duties = Duties {
             led: [transferred, regained].map(|it| (it, Term(1))).into(),
             versions: [transferred, regained, idle, written, unreadable]
@@ -49,7 +50,13 @@ mod tests {
         let led = [regained, idle, written, unreadable, new].map(|it| (it, Term(3)));
         let version =
             |group| (group != unreadable).then_some(u8::from([regained, written].contains(&group)));
-        let want = [(transferred, 1), (regained, 1), (written, 3), (unreadable, 3), (new, 3)];
+        let want = [
+            (transferred, 1),
+            (regained, 1),
+            (written, 3),
+            (unreadable, 3),
+            (new, 3),
+        ];
         assert_eq!(
             duties.shipped(led.into(), version),
             want.map(|(group, term)| (group, Term(term))).into()

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::Trigger::{self, Interval};
-use super::{SECOND, Shipper, sleep_until_slot};
+use super::{SECOND, Shipper, sleep_until_next_period};
 
 /// A group above this size needs an additional permit to upload a base, or a slice that is overdue.
 const LARGE_BYTES: u64 = 8 << 20;
@@ -140,7 +140,7 @@ impl Feed {
 
     /// Whether the group is unchanged since this feed began, and the next round would only verify an earlier leader's uploads. A
     /// stopping node handles such groups last.
-    pub(super) fn only_checks(&self, version: Option<Version>) -> bool {
+    pub(super) fn has_only_listing_due(&self, version: Option<Version>) -> bool {
         self.needs_listing.load(SeqCst) && version.is_some() && version == self.first_version
     }
 
@@ -185,7 +185,7 @@ impl Feed {
         loop {
             match self.ship(shipper, Streams::Slice, Interval).await {
                 Ok(Outcome::NotReady) => sleep(interval.min(SECOND)).await,
-                Ok(_) | Err(_) => sleep_until_slot(interval, self.lead_time(interval)).await,
+                Ok(_) | Err(_) => sleep_until_next_period(interval, self.lead_time(interval)).await,
             }
         }
     }

@@ -13,7 +13,7 @@ use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
-use super::{Shipper, sleep_until_slot};
+use super::{Shipper, sleep_until_next_period};
 use crate::groups::{Backend, records};
 
 /// The last heartbeat that was uploaded.
@@ -44,7 +44,7 @@ impl Shipper {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
         claim.complete_millis = claim.complete_millis.min(contact.0);
-        let mut next_heartbeat = self.known.lock();
+        let mut next_heartbeat = self.next_heartbeat.lock();
         if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
             // If the clock was set back, the earlier claim's time is in the future. It is cleared, or it would outrank this one.
             earlier.retract_after(Time::now());
@@ -56,7 +56,7 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             // Wake half an interval before each multiple of the interval.
-            sleep_until_slot(interval, interval / 2).await;
+            sleep_until_next_period(interval, interval / 2).await;
             // An unchanged heartbeat is repeated every `IDLE_INTERVALS` intervals. Half an interval is subtracted, so that timer
             // jitter skips none.
             let max_idle_age = interval / 2 * (2 * IDLE_INTERVALS - 1);
@@ -77,11 +77,17 @@ impl Shipper {
             let catalog = self.node.gate.backend().catalog();
             is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
         };
-        self.known.lock().claims.retain(|group, claim| {
+        self.next_heartbeat.lock().claims.retain(|group, claim| {
             claim.retract_after(Time::now());
             is_group_backed_up(*group)
         });
-        let claims: Vec<Claim> = self.known.lock().claims.values().copied().collect();
+        let claims: Vec<Claim> = self
+            .next_heartbeat
+            .lock()
+            .claims
+            .values()
+            .copied()
+            .collect();
         let next = Sent {
             slot: !sent.slot,
             time: Time::now(),

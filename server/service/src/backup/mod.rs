@@ -94,7 +94,7 @@ pub(crate) struct Shipper {
     /// Postpones deletions after a start, or after a jump of the wall clock.
     hold: Mutex<Hold>,
     /// The contents of the next backup heartbeat.
-    known: Mutex<Heartbeats>,
+    next_heartbeat: Mutex<Heartbeats>,
     /// The last backup heartbeat that was uploaded.
     sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
     /// The error of each maintenance job whose last attempt has failed. Jobs that concern the whole node have group 0.
@@ -175,7 +175,7 @@ type FinalUploads = JoinSet<Result<(), Error>>;
 
 /// Sleeps until `lead_time` before the next multiple of `period` on the wall clock.
 /// The schedule is fixed, so restarts and elections do not postpone daily work.
-async fn sleep_until_slot(period: Duration, lead_time: Duration) {
+async fn sleep_until_next_period(period: Duration, lead_time: Duration) {
     let period = millis(period).max(1);
     sleep(Duration::from_millis(
         period - (Time::now().0 + millis(lead_time)) % period,
@@ -194,7 +194,7 @@ impl Shipper {
             feeds: Mutex::default(),
             duties: OnceLock::new(),
             records: RecordsFeed::new(),
-            known: Mutex::default(),
+            next_heartbeat: Mutex::default(),
             sent: Arc::default(),
             job_errors: Mutex::default(),
             wake: Notify::new(),
@@ -226,7 +226,7 @@ impl Shipper {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
             }
             tokio::select! {
-                () = sleep_until_slot(SECOND, SAMPLE_LEAD_TIME) => {}
+                () = sleep_until_next_period(SECOND, SAMPLE_LEAD_TIME) => {}
                 () = self.wake.notified() => {}
                 _ = &mut stop => break,
             }
@@ -251,7 +251,7 @@ impl Shipper {
         // the time to check the backup of each.
         let feeds = self.feeds.lock().clone().into_iter();
         let (unchanged, changed): (Vec<_>, Vec<_>) =
-            feeds.partition(|(group, (feed, _))| feed.only_checks(self.version(*group)));
+            feeds.partition(|(group, (feed, _))| feed.has_only_listing_due(self.version(*group)));
         let mut is_complete = true;
         for batch in [changed, unchanged] {
             for (_, (feed, _)) in batch {
@@ -287,7 +287,7 @@ impl Shipper {
         let mut failures = 0;
         loop {
             match failures {
-                0 => sleep_until_slot(self.settings.keep.period(), lead_time).await,
+                0 => sleep_until_next_period(self.settings.keep.period(), lead_time).await,
                 _ => sleep(self.backoff(failures)).await,
             }
             while let Some(remaining) = self.remaining_deletion_delay() {
@@ -437,7 +437,10 @@ impl Shipper {
             };
             // The read index has confirmed this node's leadership, so the upload has every write from before `started_at`.
             // The next heartbeat reports that in the group's entry (its "claim").
-            if let (Ok(_), Some(claim)) = (&shipped, self.known.lock().claims.get_mut(&group_id)) {
+            if let (Ok(_), Some(claim)) = (
+                &shipped,
+                self.next_heartbeat.lock().claims.get_mut(&group_id),
+            ) {
                 claim.complete_millis = claim.complete_millis.max(started_at.0);
             }
             let (revision, error) =

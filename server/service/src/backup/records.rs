@@ -288,7 +288,8 @@ impl Shipper {
                 && stored.is_none_or(|stored| descends(&self.own_records(), stored))
         };
         // This node's copy may only be stale. It then catches up while the node confirms its leadership.
-        let is_confirmed = !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
+        let is_confirmed =
+            !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
         if continues_bucket_history() {
             return Ok(Some(newest.timeline()));
         }

@@ -32,7 +32,7 @@ const CLAIM_TIME: Duration = Duration::from_secs(15);
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fills in the addresses that a node does not advertise, from the Raft address at which it was reached.
-pub(super) fn reached_at(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
+pub(super) fn with_missing_addresses(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
     if node.raft_address.is_empty() {
         node.raft_address = raft.to_string();
     }
@@ -172,7 +172,9 @@ impl Agent {
                 "node {node} at {address} does not answer, or has an older version: start or upgrade it, or remove it from its groups"
             )),
         })?;
-        description.node = description.node.map(|node| reached_at(node, &address));
+        description.node = description
+            .node
+            .map(|node| with_missing_addresses(node, &address));
         Ok(description)
     }
 
@@ -279,7 +281,7 @@ impl Agent {
     /// Creates a directory that has only this node, unless the node is enrolled.
     pub async fn found_alone(&self, request: &InitRequest) -> Result<(), Status> {
         self.persist_incarnation().await?;
-        let own = reached_at(self.own_record(), &self.own_address(&request.host)?);
+        let own = with_missing_addresses(self.own_record(), &self.own_address(&request.host)?);
         let records = founding::found(rand::random(), request, self.id(), vec![own])?;
         self.enrol_as_founder(records).await
     }

@@ -16,7 +16,7 @@ use multiraft_server_cluster::internal::follow::{self, CONTACT_LIFETIME, Contact
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Agent;
-use super::adoption::reached_at;
+use super::adoption::with_missing_addresses;
 use crate::groups::records::now;
 
 /// The minimum and the maximum pause between two searches for a leader. The pause doubles after each failure.
@@ -193,14 +193,17 @@ impl Agent {
                 continue;
             };
             // A quorum recovery of the directory may have lost this node's record, and the leader then ignores its reports. The
-            // node therefore registers ("enrols") again. `reached_at` fills in the addresses that it does not advertise.
+            // node therefore registers ("enrols") again. `with_missing_addresses` fills in the addresses that it does not advertise.
             if is_periodic
                 && self.records().read().node(self.id()).is_none()
                 && let Ok(address) = self.own_address("")
             {
                 drop(
-                    self.submit(Order::Enrol(reached_at(self.own_record(), &address)))
-                        .await,
+                    self.submit(Order::Enrol(with_missing_addresses(
+                        self.own_record(),
+                        &address,
+                    )))
+                    .await,
                 );
             }
             // A new leader or a new term gets all sizes again.

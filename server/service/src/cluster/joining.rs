@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use super::Agent;
-use super::adoption::reached_at;
+use super::adoption::with_missing_addresses;
 use crate::config::NodeSettings;
 
 /// How long the nodes may take to respond. They may themselves have to wait for the directory's leader.
@@ -153,8 +153,8 @@ impl Agent {
                 .map(drop);
         }
         self.persist_incarnation().await?;
-        // `reached_at` fills in the addresses that this node does not advertise.
-        let question = Question::Enrol(reached_at(self.own_record(), &address));
+        // `with_missing_addresses` fills in the addresses that this node does not advertise.
+        let question = Question::Enrol(with_missing_addresses(self.own_record(), &address));
         let response = ask(config, addresses, question).await?;
         let _enrolling = self.enrolling.lock().await;
         self.enrol(response.records.unwrap_or_default()).await

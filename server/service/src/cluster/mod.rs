@@ -123,7 +123,7 @@ impl Agent {
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         // These two tasks save the copy of the records to a file, and export stopped replicas before they are discarded.
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
-        tasks.spawn_boxed(Arc::clone(self).export_kept());
+        tasks.spawn_boxed(Arc::clone(self).export_stopped_replicas());
         let agent = Arc::clone(self);
         tasks.spawn_boxed(async move {
             agent.join().await;

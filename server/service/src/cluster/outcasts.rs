@@ -88,7 +88,7 @@ impl Agent {
 
     /// Exports and then discards the stopped replicas that the engine keeps only for an export. Never returns.
     /// A replica is not discarded as long as its export fails.
-    pub(super) async fn export_kept(self: Arc<Self>) {
+    pub(super) async fn export_stopped_replicas(self: Arc<Self>) {
         let host = &self.node.host;
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
         loop {

@@ -161,7 +161,7 @@ impl EventHub {
 
     /// Records groups that the node left before its last restart, and that continue on other nodes.
     pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
-        self.left_to(
+        self.record_left_groups(
             groups
                 .into_iter()
                 .map(|group| (group, Membership::default())),
@@ -169,7 +169,10 @@ impl EventHub {
     }
 
     /// Does the same as [`Self::left_before`], and also records the last known members of each group.
-    pub(crate) fn left_to(&self, groups: impl IntoIterator<Item = (GroupId, Membership)>) {
+    pub(crate) fn record_left_groups(
+        &self,
+        groups: impl IntoIterator<Item = (GroupId, Membership)>,
+    ) {
         let groups = groups
             .into_iter()
             .map(|(group, members)| (group, Arc::new(members)));
@@ -466,7 +469,8 @@ mod tests {
         let (node_state, mut live) = hub.subscribe();
         assert_eq!(node_state.len(), 2, "the last leader and the connection");
         hub.on_events(vec![leader(1, 2), leader(2, 3)]);
-        let mut poll_event = || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
+        let mut poll_event =
+            || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Some(Ok(event))) = poll_event() else {
             panic!("no event")
         };

@@ -574,8 +574,8 @@ impl<B: Backend> Gate<B> {
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
                     weak_reservation.strong_count() > 0 && partial.add(bytes)
-                // The callback has stopped the read. The inner `Err` holds the number of bytes to wait for before the next
-                // attempt, or the refusal if the response can never fit.
+                    // The callback has stopped the read. The inner `Err` holds the number of bytes to wait for before the next
+                    // attempt, or the refusal if the response can never fit.
                 }) {
                     Err(KvError::Interrupted) => {
                         Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))

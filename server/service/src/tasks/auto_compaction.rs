@@ -176,7 +176,8 @@ mod tests {
         let start = Instant::now();
         let kept = Retention::Time(Duration::from_secs(10));
         let mut at = |seconds, revision| {
-            let first = samples_of_group.sample(kept, start + Duration::from_secs(seconds), revision);
+            let first =
+                samples_of_group.sample(kept, start + Duration::from_secs(seconds), revision);
             if let Some(first) = first {
                 samples_of_group.compacted = first;
             }

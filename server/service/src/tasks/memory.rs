@@ -34,7 +34,7 @@ fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
 
 /// Makes the state machine refuse to load an index that would exceed the memory limit. Such a load could get the process killed.
 /// This function must be called before the log is replayed.
-pub(crate) fn bound_loads(machine: &KvMachine) {
+pub(crate) fn limit_index_loading(machine: &KvMachine) {
     let limit = MemoryLimit::read();
     machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
 }

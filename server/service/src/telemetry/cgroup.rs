@@ -5,7 +5,7 @@
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-use super::process::{kibibytes_in, number_in};
+use super::process::{number_in, proc_field_bytes};
 
 /// The fields of `memory.stat` that the kernel cannot reclaim without swap. The page cache and mapped files are not among them.
 const UNRECLAIMABLE_V1: &[&str] = &["total_rss", "total_shmem"];
@@ -116,7 +116,7 @@ impl MemoryLimit {
 
     /// Reads the limits from the file system at `root`, which tests replace.
     fn read_under(root: &Path) -> Self {
-        let machine_bytes = kibibytes_in(&root.join("proc/meminfo"), "MemTotal:");
+        let machine_bytes = proc_field_bytes(&root.join("proc/meminfo"), "MemTotal:");
         let limited: Vec<_> = cgroups(root, "memory")
             .into_iter()
             .filter_map(|cgroup| cgroup.memory_limit().map(|limit| (cgroup, limit)))
@@ -138,7 +138,7 @@ impl MemoryLimit {
     /// Memory usage outside the limited cgroups is ignored, because some caches, such as that of ZFS, appear as used but shrink
     /// on demand.
     pub fn available_bytes(&self) -> u64 {
-        let process_bytes = kibibytes_in(&self.process_status, "RssAnon:").unwrap_or(0);
+        let process_bytes = proc_field_bytes(&self.process_status, "RssAnon:").unwrap_or(0);
         self.limited
             .iter()
             .filter_map(|(cgroup, limit)| Some(limit.saturating_sub(cgroup.unreclaimable_bytes()?)))

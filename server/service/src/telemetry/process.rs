@@ -21,11 +21,11 @@ pub(crate) fn files_for_clients() -> usize {
 
 /// Returns the physical memory that this process uses.
 pub fn resident_bytes() -> Option<u64> {
-    kibibytes_in(Path::new("/proc/self/status"), "VmRSS:")
+    proc_field_bytes(Path::new("/proc/self/status"), "VmRSS:")
 }
 
 pub(crate) fn virtual_bytes() -> Option<u64> {
-    kibibytes_in(Path::new("/proc/self/status"), "VmSize:")
+    proc_field_bytes(Path::new("/proc/self/status"), "VmSize:")
 }
 
 /// Returns the start time of this process, in seconds since 1970.
@@ -52,7 +52,7 @@ pub fn memory_limit() -> Option<u64> {
 }
 
 /// Returns the value of a line such as `VmRSS: 1024 kB`, in bytes.
-pub(super) fn kibibytes_in(file: &Path, field: &str) -> Option<u64> {
+pub(super) fn proc_field_bytes(file: &Path, field: &str) -> Option<u64> {
     Some(number_in(&read_to_string(file).ok()?, field)? << 10)
 }
 

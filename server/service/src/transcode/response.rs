@@ -106,7 +106,9 @@ impl Object {
         let is_complete = wire == WireType::LengthDelimited && length <= self.rest.len();
         let mut value = is_complete.then(|| self.rest.split_to(length))?;
         match kind {
-            Kind::Message(descriptor) => return Some(FieldWritten(Some(Self::new(descriptor, value)))),
+            Kind::Message(descriptor) => {
+                return Some(FieldWritten(Some(Self::new(descriptor, value))));
+            }
             Kind::Bytes => {
                 out.push('"');
                 BASE64_STANDARD.encode_string(&value, out);

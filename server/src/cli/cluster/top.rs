@@ -148,7 +148,7 @@ fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
 
 /// Escapes the text, and gives it the colour of this state if standard output supports colours.
 fn paint(health: Health, text: &str) -> String {
-    plain(text)
+    escaped(text)
         .if_supports_color(Stream::Stdout, |text| {
             text.color(HEALTH_STYLES[health as usize].1)
         })
@@ -156,7 +156,7 @@ fn paint(health: Health, text: &str) -> String {
 }
 
 /// Escapes control characters, so that text from a node cannot control the terminal.
-fn plain(text: &str) -> String {
+fn escaped(text: &str) -> String {
     escape(text.as_bytes())
 }
 
@@ -166,7 +166,7 @@ fn group_name(id: u32, name: &str) -> String {
     } else if name.is_empty() {
         format!("g{id}")
     } else {
-        plain(name)
+        escaped(name)
     }
 }
 
@@ -216,7 +216,7 @@ fn problems(problems: &[Problem], width: usize) -> Vec<String> {
     let remedy = remedy.flat_map(|remedy| [&remedy.text, &remedy.command]);
     let details = std::iter::once(&worst.cause).chain(remedy);
     // The details are indented by two columns.
-    let details = details.flat_map(|text| wrapped(&plain(text), width - 2));
+    let details = details.flat_map(|text| wrapped(&escaped(text), width - 2));
     let mut lines = title(worst);
     lines.extend(details.map(|line| format!("  {line}")));
     lines.extend(problems[1..].iter().flat_map(title));
@@ -379,7 +379,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         } else {
             format!("group {}, ", event.group_id)
         };
-        let line = plain(&format!(
+        let line = escaped(&format!(
             "{}  node {}  {}  {group}{}",
             event.time, event.node_id, event.kind, event.text
         ));

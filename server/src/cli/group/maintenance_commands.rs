@@ -28,7 +28,10 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
 ///
 /// If `--node` is absent and the endpoint has no replica, the directory (the cluster's metadata group) is asked for a node that has
 /// one.
-async fn connect_to_replica(what: &'static str, args: &ReplicaArgs) -> Result<(Client, u32), Failure> {
+async fn connect_to_replica(
+    what: &'static str,
+    args: &ReplicaArgs,
+) -> Result<(Client, u32), Failure> {
     let client = args.node.connect(what).await?;
     if args.node.id.is_none()
         && let Ok((replica, group_id)) = client.find_replica(&args.group).await

@@ -37,7 +37,7 @@ pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest>
 /// Like [`transaction`], but deletes adjacent keys as one range, so that a revision with many deletions fits one transaction.
 ///
 /// `present` must contain all keys that the group has between the first and the last deleted key.
-pub(super) fn with_ranges(
+pub(super) fn transaction_with_ranges(
     revision: i64,
     events: &[Event],
     mut present: BTreeSet<Bytes>,
@@ -180,7 +180,7 @@ mod tests {
                 .iter()
                 .map(|change| event(&change[1..], change.starts_with('-')));
             let events: Vec<Event> = events.collect();
-            let txn = with_ranges(7, &events, present()).expect("it is small");
+            let txn = transaction_with_ranges(7, &events, present()).expect("it is small");
             assert_eq!(text(&txn), want);
         }
     }
@@ -192,7 +192,8 @@ mod tests {
         let events = [event("a", true), event("b", false)];
         let txn = transaction(7, &events).expect("it is small");
         assert_eq!(text(&txn), "-a.. +b");
-        let ranges = with_ranges(7, &events[..1], BTreeSet::new()).expect("it is small");
+        let ranges =
+            transaction_with_ranges(7, &events[..1], BTreeSet::new()).expect("it is small");
         assert_eq!(text(&ranges), r"-a..a\x00");
         let compares = |txn: &TxnRequest| {
             let compares = txn.compare.iter().map(|compare| {

@@ -222,7 +222,10 @@ impl Peers {
 
     /// Returns the peers whose path is lossy.
     pub fn lossy(&self) -> BTreeSet<NodeId> {
-        self.select_peers(|peer| peer.failure.is_some_and(|it| it.lossy_rounds >= LOSSY_ROUNDS))
+        self.select_peers(|peer| {
+            peer.failure
+                .is_some_and(|it| it.lossy_rounds >= LOSSY_ROUNDS)
+        })
     }
 
     /// Whether this node is isolated: it and the peers that respond are a minority, and none of those peers knows a leader.
@@ -293,8 +296,11 @@ mod tests {
             ("o-L", 0, false),
             ("?", 0, false),
         ] {
-            let found =
-                peers_after_check(kinds).any_knows_leader(GroupId(7), &members, Duration::from_secs(age));
+            let found = peers_after_check(kinds).any_knows_leader(
+                GroupId(7),
+                &members,
+                Duration::from_secs(age),
+            );
             assert_eq!(found, want, "{kinds}");
         }
     }

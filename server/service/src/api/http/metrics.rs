@@ -60,7 +60,8 @@ pub struct Metrics {
 impl Metrics {
     /// Returns the node's metrics page with the current values.
     pub async fn page(&self) -> Response {
-        let default = OptionFuture::from(self.default_group().map(|group| self.group_series(group)));
+        let default =
+            OptionFuture::from(self.default_group().map(|group| self.group_series(group)));
         let etcd = default.await.flatten().map(|(etcd, _)| etcd);
         let mut calls = Registry::default();
         self.calls.register(&mut calls);

@@ -254,7 +254,11 @@ mod tests {
         }
         assert_eq!(poll_once(&mut watcher), Poll::Pending);
         feed.publish(event(200));
-        assert_eq!(poll_once(&mut watcher), Poll::Pending, "its turn has not come");
+        assert_eq!(
+            poll_once(&mut watcher),
+            Poll::Pending,
+            "its turn has not come"
+        );
         assert_eq!(wake_batch(&feed), 1);
         assert_eq!(poll_once(&mut watcher), ready_with(event(200)));
     }
@@ -312,7 +316,11 @@ mod tests {
         assert_eq!(poll_once(&mut watcher), Poll::Ready(Some(Err(Lost(5)))));
         assert_eq!(poll_once(&mut watcher), Poll::Ready(None));
         let mut watcher = feed.watch();
-        assert_eq!(poll_once(&mut watcher), Poll::Pending, "a new one begins anew");
+        assert_eq!(
+            poll_once(&mut watcher),
+            Poll::Pending,
+            "a new one begins anew"
+        );
         feed.publish(event(7));
         assert_eq!(wake_batch(&feed), 1);
         assert_eq!(poll_once(&mut watcher), ready_with(event(7)));

@@ -99,7 +99,7 @@ impl EventHub {
     }
 
     /// Waits until [`Self::led_replays`] may have new elements.
-    pub(crate) async fn more_replays(&self) {
+    pub(crate) async fn wait_for_new_replays(&self) {
         self.replay_may_have_leader.notified().await;
     }
 

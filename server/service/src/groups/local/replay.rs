@@ -30,7 +30,7 @@ impl HostBackend {
         let (this, mut next_search, mut needs_search) = (&*self, Instant::now(), true);
         loop {
             tokio::select! {
-                () = self.events.more_replays(), if !needs_search => needs_search = true,
+                () = self.events.wait_for_new_replays(), if !needs_search => needs_search = true,
                 Some(group) = in_flight.next() => needs_search |= requested_groups.remove(&group),
                 () = sleep_until(next_search), if needs_search => {
                     // `led_replays` lists the replays of the replicas that know a leader.

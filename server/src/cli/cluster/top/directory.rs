@@ -9,7 +9,7 @@ use multiraft_proto::cluster::SurveyResponse;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::console::{Health, Node};
 
-use super::{group_name, node_header, node_line, paint, plain};
+use super::{escaped, group_name, node_header, node_line, paint};
 use crate::cli::record_text::{move_progress_text, move_text};
 
 /// Upper bound for the listed moves, and separately for the listed blocked groups.
@@ -36,7 +36,7 @@ pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Ve
     for (zone, members) in zones {
         lines.push(match zone {
             "" => "without a zone".to_owned(),
-            zone => format!("zone {}", plain(zone)),
+            zone => format!("zone {}", escaped(zone)),
         });
         lines.extend(members);
     }
@@ -70,7 +70,7 @@ pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
     };
     let (moves, blocked) = (survey.moves.iter(), survey.blocked.iter());
     let moves = moves.map(|it| row(it.group_id, &it.name, it.r#move, move_progress_text(it)));
-    let blocked = blocked.map(|it| row(it.group_id, &it.name, it.r#move, plain(&it.obstacle)));
+    let blocked = blocked.map(|it| row(it.group_id, &it.name, it.r#move, escaped(&it.obstacle)));
     let mut lines = section("MOVING", survey.move_count, moves);
     lines.extend(section("BLOCKED", survey.blocked_count, blocked));
     lines

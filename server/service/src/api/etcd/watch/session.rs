@@ -149,7 +149,7 @@ impl<B: Backend> Session<B> {
         let binding = Arc::clone(&self.binding);
         let mut binding_broken = pin!(binding.broken());
         loop {
-            let has_more_events = match self.serve().await {
+            let has_more_events = match self.send_events().await {
                 Ok(has_more_events) => has_more_events,
                 Err(Ended) => return,
             };
@@ -305,7 +305,7 @@ impl<B: Backend> Session<B> {
     ///
     /// If the group's state was replaced by an older one, a watcher can need revisions that this replica does not have yet. They
     /// arrive through the log.
-    async fn serve(&mut self) -> Result<bool, Ended> {
+    async fn send_events(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
         let most_behind = self
@@ -320,7 +320,13 @@ impl<B: Backend> Session<B> {
                 .next_back()
                 .map_or(most_behind, |(_, watcher)| watcher.next);
             has_advanced = self.send_from(most_behind).await?;
-            if least_behind != most_behind && self.watchers.active(least_behind, least_behind).next().is_some() {
+            if least_behind != most_behind
+                && self
+                    .watchers
+                    .active(least_behind, least_behind)
+                    .next()
+                    .is_some()
+            {
                 has_advanced |= self.send_from(least_behind).await?;
             }
         }

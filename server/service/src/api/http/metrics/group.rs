@@ -278,7 +278,10 @@ fn register_peers(
     );
 
     let times = |(peer, member): (&NodeId, &Member)| {
-        (label("To", peer), probes.round_trips(node, *peer, &member.address))
+        (
+            label("To", peer),
+            probes.round_trips(node, *peer, &member.address),
+        )
     };
     registry.register_collector(Box::new(RoundTrips(peers.iter().map(times).collect())));
 }

@@ -94,7 +94,7 @@ async fn a_watcher_from_before_authentication_gets_no_later_event() {
         .unwrap();
 
     set_outcome(&mut session).await;
-    assert!(session.serve().await.is_err());
+    assert!(session.send_events().await.is_err());
     assert!(matches!(told.try_recv(), Ok(Err(status)) if status.code() == Code::Unavailable));
 }
 
@@ -127,7 +127,7 @@ async fn a_watcher_ahead_of_its_group_waits_for_news() {
     session.dispatcher.observe(10);
     session.watchers.insert(1, Watcher::new(&watch_k(9), 10));
     session.watchers.woken().await;
-    let has_more = session.serve().await;
+    let has_more = session.send_events().await;
     assert!(matches!(has_more, Ok(false)), "it would ask for ever");
 }
 
@@ -146,12 +146,12 @@ async fn nobody_is_told_of_progress_below_the_revision_that_he_waits_for() {
     session.progress_request = Some(2);
     for revision in 2..4 {
         set_outcome(&mut session).await;
-        assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
+        assert!(session.send_events().await.is_ok() && session.send_progress().await.is_ok());
         assert!(told.try_recv().is_err(), "at {revision}");
         put(&gate).await;
     }
     set_outcome(&mut session).await;
-    assert!(session.serve().await.is_ok() && session.send_progress().await.is_ok());
+    assert!(session.send_events().await.is_ok() && session.send_progress().await.is_ok());
     for id in [NO_WATCHER, 1] {
         let progress = told.try_recv().unwrap().unwrap().read();
         assert_eq!((progress.watch_id, progress.events), (id, vec![]));
@@ -171,7 +171,7 @@ async fn no_answer_has_more_than_clients_take() {
     assert!(session.update_newest().await.is_ok());
     session.watchers.insert(1, Watcher::new(&watch_k(2), 7));
     session.watchers.woken().await;
-    while matches!(session.serve().await, Ok(true)) {}
+    while matches!(session.send_events().await, Ok(true)) {}
     drop(session);
     let mut revisions = Vec::new();
     while let Some(answer) = told.recv().await {
