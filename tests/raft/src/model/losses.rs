@@ -114,10 +114,18 @@ impl World {
             self.count_loss(node);
         }
         self.judge.on_record_lost(node, self.steps);
+        self.drop_letters_of_outcasts(node);
         self.damage(node, |it| {
             (it.disk, it.founding) = (record, None);
             *it.storage.contents() = Contents::default();
         })
+    }
+
+    /// A node without its records knows of no recovery, so it would follow the history of the members that one has excluded.
+    fn drop_letters_of_outcasts(&mut self, node: Node) {
+        let outcasts = self.nodes_where(|it| it.is_dead);
+        self.network
+            .retain(|letter| letter.to != node || !outcasts.contains(letter.from));
     }
 
     /// A founder gets its founding call again on an empty disk. A second such node, or one that has ever been the sole voter,
@@ -140,10 +148,9 @@ impl World {
         // A vote names no incarnation. It ends with its connection, which has carried the later record of that incarnation.
         let is_vote =
             |it: &Letter| matches!(it.envelope.message, Message::RequestVoteResponse { .. });
-        // An empty disk knows of no recovery, so it would follow the history of the members that the recovery has excluded.
-        let outcasts = self.nodes_where(|it| it.is_dead);
         self.network
-            .retain(|it| it.to != node || !(is_vote(it) || outcasts.contains(it.from)));
+            .retain(|letter| letter.to != node || !is_vote(letter));
+        self.drop_letters_of_outcasts(node);
         self.judge.tally.count(Situation::Wiped);
         self.count_loss(node);
         self.damage(node, |it| {
