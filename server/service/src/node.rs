@@ -210,7 +210,7 @@ impl Node {
         let settings = Arc::new(settings);
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
-        let (bucket, bucket_closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
+        let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
         // An index that would exceed the memory limit must not be loaded. The limit is set before the log is replayed.
         memory::limit_index_loading(&machine);
@@ -272,7 +272,7 @@ impl Node {
         };
         set_limits(&parts, config);
         let operations = Operations::new(parts.clone(), bucket);
-        let metrics_page = Arc::new(Metrics {
+        let page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
             registry: series::registry(&parts, &snapshots, &*disk),
             calls: Arc::default(),
@@ -280,7 +280,7 @@ impl Node {
             node: parts.clone(),
             counted: None.into(),
         });
-        let metrics = listeners::serve_metrics(&settings, &metrics_page).await?;
+        let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         // This sets the status of the gRPC health service.
@@ -290,10 +290,9 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
-        let clock_check = clocks::spawn(&parts, &mut background);
+        let clocks = clocks::spawn(&parts, &mut background);
         // The continuous backup ("shipping") starts after the first comparison of this node's clock with those of its peers.
-        let shipping =
-            backup::Shipping::start(operations.shipper.clone().zip(bucket_closer), clock_check);
+        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), clocks);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
@@ -301,16 +300,8 @@ impl Node {
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
-        let server = serve(
-            &operations,
-            health_service,
-            metrics_page,
-            console,
-            port,
-            stopped,
-        )?;
-        let about = &parts.about;
-        tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
+        let server = serve(&operations, health_service, page, console, port, stopped)?;
+        log_ready(&parts.about);
         Ok(Self {
             parts,
             operations,
@@ -461,6 +452,10 @@ fn certificates(
         .clone()
         .map(|files| Certificates::open_with(files, uncertified, policy, Some(tenants)))
         .transpose()
+}
+
+fn log_ready(about: &NodeInfo) {
+    tracing::info!(node = %about.node, api = about.api_address, raft = about.raft_address, "ready");
 }
 
 /// Refuses an API that other machines can reach without certificates, unless `--insecure-clients` is set.

@@ -1,4 +1,4 @@
-//! Counts failed proposals and slow ReadIndex requests for each group's metrics.
+//! Counts failed proposals and slow `ReadIndex` requests for each group's metrics.
 //!
 //! The counters belong to the [`Gate`], through which request handlers reach the groups. A cancelled call is simply dropped, so
 //! the guards in this module count in their `Drop`.
