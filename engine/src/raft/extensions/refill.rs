@@ -111,11 +111,16 @@ impl Group {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
-        lacks_data
-            && !is_only_data_voter(&self.configuration)
-            && (self.logged_configurations()).any(|(index, next)| {
-                self.log.commit() < index && index <= last && is_only_data_voter(&next)
-            })
+        if !lacks_data || is_only_data_voter(&self.configuration) {
+            return false;
+        }
+        let is_pending = |index: Index| self.log.commit() < index && index <= last;
+        if self.log.is_state_missing() && self.log.has_unknown_kinds() {
+            // The log may have unread changes from before a restart, so the result of a later change is unknown.
+            return (self.log.unapplied_conf_changes()).any(|(index, _)| is_pending(*index));
+        }
+        (self.logged_configurations())
+            .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
     }
 
     /// Whether this replica may campaign without a usable state: no other member has won in time, and all its unapplied entries
