@@ -1,8 +1,10 @@
-//! The apply stage: passes committed entries to the state machine, and matches its outputs with the waiting proposals.
+//! Passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
-//! The stage works in rounds, each over a batch of tasks from one shard (an event loop that runs many groups). Slow rounds run
-//! outside the shard's loop, so that the state machine delays no tick and no other shard. The state machine may fail for a single
-//! group. That group is then **halted**: none of its entries is applied until its state has been replaced.
+//! Each shard (an event loop that runs many groups) has one [`Applier`]. The shard sends it tasks, and one batch of tasks is a
+//! *round*. Slow rounds run outside the shard's loop, so that the state machine delays no tick and no other shard.
+//!
+//! The state machine may fail for a single group. That group is then *halted*: none of its entries is applied until its state has
+//! been replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +28,7 @@ pub type Completion<P, O> = (P, Result<O, ProposeError>);
 /// A group whose state has failed, the index at which it stopped, and the error.
 pub type Halted = (GroupId, Index, GroupError);
 
-/// The results of one round of the apply stage.
+/// The results of one round.
 pub struct Applied<P, O> {
     /// The new applied index of each group, to be reported to the shard.
     pub marks: Vec<(GroupId, Index)>,
@@ -55,7 +57,7 @@ impl<P, O> Default for Applied<P, O> {
     }
 }
 
-/// The apply state of one group: its last applied entry and its waiting proposals.
+/// The apply state of one group, which is the applier's bookkeeping for it: its last applied entry and its waiting proposals.
 #[derive(Debug)]
 pub struct Place<P> {
     /// The last entry that the state machine has applied since the node started.
@@ -73,7 +75,7 @@ impl<P> Default for Place<P> {
     }
 }
 
-/// The apply stage: the state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
+/// The state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
 pub struct Applier<M, P> {
     machine: Arc<M>,
     group_states: FxHashMap<GroupId, Place<P>>,
@@ -84,7 +86,7 @@ pub struct Applier<M, P> {
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
-    /// Creates an apply stage without waiting proposals.
+    /// Creates an applier without waiting proposals.
     pub fn new(machine: Arc<M>) -> Self {
         Self {
             machine,
@@ -123,7 +125,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// Returns an empty task if [`Self::try_run`] has deferred entries. The round that runs the task applies them.
+    /// Returns a task without entries if [`Self::try_run`] has deferred some. Queuing it triggers the round that applies them.
     pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
         let (group, _) = self.deferred.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
@@ -139,7 +141,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         let mut round = Applied::default();
         let mut tasks = tasks.into_iter();
         while let Some(task) = tasks.next() {
-            // The blocks of later tasks are loaded into the CPU cache meanwhile.
+            // Prefetch the entries of upcoming tasks into the CPU cache.
             prefetch::blocks(|distance| match tasks.as_slice().get(distance)? {
                 ApplyTask::Apply(_, blocks) => Some(blocks),
                 _ => None,
@@ -154,6 +156,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let group_state = self.group_states.entry(group).or_default();
                     group_state.add_waiter((index, term, waiter), &mut round.completions);
                 }
+                // `Detach` and `Attach` carry a group's apply state from one shard to another.
                 ApplyTask::Detach(group) => {
                     self.apply(&mut entries, &mut round)?;
                     let group_state = self.group_states.remove(&group).unwrap_or_default();
@@ -171,8 +174,9 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Apply(group, blocks) => {
                     entries.extend(blocks.iter().flat_map(|b| b.entries().map(|e| (group, e))));
                 }
-                // A witness has no state. Its applied index advances without a call of the state machine.
+                // A witness is a voter without a state. Its applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
+                // Damage was found in the group's state.
                 ApplyTask::Stop(group, error) => {
                     self.apply(&mut entries, &mut round)?;
                     let group_state = self.group_states.get(&group);
@@ -197,7 +201,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.save(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                // The state machine is flushed instead of writing a snapshot.
+                // A state machine that stores its own state is flushed instead of writing a snapshot.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply(&mut entries, &mut round)?;
                     let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
@@ -266,6 +270,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 group_state.waiting.clear(); // frees the memory of an idle group
             }
             let (applied, _) = group_state.applied;
+            // A report for the same group at the end of the list is updated instead of repeated.
             match round
                 .marks
                 .last_mut()
@@ -337,14 +342,14 @@ impl<P> Place<P> {
     /// Fails all waiting proposals with an unknown outcome, because this replica will not apply their entries.
     fn abandon<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
-        completions.extend(waiting.map(|w| (w.2, Err(ProposeError::Unknown))));
+        completions.extend(waiting.map(|(_, _, waiter)| (waiter, Err(ProposeError::Unknown))));
     }
 
     /// Advances to the last entry of an installed snapshot. The proposals that the snapshot covers fail with an unknown
     /// outcome, because their entries are never applied here.
     fn skip_to<O>(&mut self, end: (Index, Term), completions: &mut Vec<Completion<P, O>>) {
         self.applied = end;
-        while self.waiting.front().is_some_and(|w| w.0 <= end.0) {
+        while self.waiting.front().is_some_and(|(index, ..)| *index <= end.0) {
             let covered = self.waiting.pop_front().into_iter();
             completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
         }
@@ -354,7 +359,7 @@ impl<P> Place<P> {
     /// Registers a proposal that waits for the entry with this index and term.
     ///
     /// Three cases are resolved at once, because in an idle group no later entry would resolve them:
-    /// - The index is already applied, because the leader's response was slower than the entry. The outcome is unknown.
+    /// - The index is already applied: a follower learned the proposal's index only after the entry itself. The outcome is unknown.
     /// - The term is older than that of the last applied entry. The proposal was replaced.
     /// - A new leader has reused an index. The earlier proposals at or above that index fail with an unknown outcome, because
     ///   a third leader could still commit their entries.
@@ -369,11 +374,11 @@ impl<P> Place<P> {
         } else if term < last_term {
             completions.push((waiter, Err(ProposeError::Replaced)));
         } else {
-            while self.waiting.back().is_some_and(|w| w.0 >= index) {
+            while self.waiting.back().is_some_and(|(waiting_index, ..)| *waiting_index >= index) {
                 completions.extend(
                     self.waiting
                         .pop_back()
-                        .map(|w| (w.2, Err(ProposeError::Unknown))),
+                        .map(|(_, _, earlier)| (earlier, Err(ProposeError::Unknown))),
                 );
             }
             self.waiting.push_back((index, term, waiter));
@@ -384,7 +389,7 @@ impl<P> Place<P> {
     fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
         let (_, last_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
         let mut output = Some(output);
-        while self.waiting.front().is_some_and(|w| w.0 <= entry.index) {
+        while self.waiting.front().is_some_and(|(index, ..)| *index <= entry.index) {
             let Some((index, term, waiter)) = self.waiting.pop_front() else {
                 break;
             };
@@ -405,14 +410,14 @@ impl<P> Place<P> {
     /// Fails the waiting proposals whose term is older than that of the last applied entry. They can never commit, because
     /// the terms in a log never decrease (Raft §5.4.3). In an idle group, no later entry would resolve them.
     fn fail_older_terms<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
-        let (_, term) = self.applied;
-        if self.waiting.iter().any(|waiter| waiter.1 < term) {
+        let (_, last_term) = self.applied;
+        if self.waiting.iter().any(|(_, term, _)| *term < last_term) {
             let (stale, current): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
                 .into_iter()
-                .partition(|waiter| waiter.1 < term);
+                .partition(|(_, term, _)| *term < last_term);
             self.waiting = current;
             let replaced = stale.into_iter();
-            completions.extend(replaced.map(|w| (w.2, Err(ProposeError::Replaced))));
+            completions.extend(replaced.map(|(_, _, waiter)| (waiter, Err(ProposeError::Replaced))));
         }
     }
 }
@@ -477,6 +482,7 @@ mod tests {
 
     const GROUP: GroupId = GroupId(1);
 
+    /// Registers the proposal `name`, which the leader has logged with this index and term.
     fn wait(index: u64, term: u64, name: &'static str) -> ApplyTask<&'static str> {
         ApplyTask::Await(GROUP, Index(index), Term(term), name)
     }

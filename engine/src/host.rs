@@ -1,11 +1,10 @@
 //! [`Host`], the engine's entry point: it runs all Raft groups of a node on a fixed set of threads.
 //!
-//! The groups are divided among *shards*. A shard is an event loop, and one iteration of that loop is a *turn*. Each shard has
-//! two threads: one runs the turns over the inputs in the shard's mailbox, and one applies committed entries. A few more
-//! threads serve all shards. They write and restore snapshots, read old entries from the log, and call
-//! [`StateMachine::on_time`]. A proposal is submitted by one push into the mailbox of its group's shard.
+//! The groups are divided among *shards*. A shard is an event loop, and one iteration of that loop is a *turn*. A request, such as
+//! a proposal, is pushed into the mailbox of its group's shard, and the next turn handles it.
 //!
-//! A node is *fenced* after a fatal error of its log or state machine: it serves nothing until it is restarted.
+//! Each shard has one thread for its turns, and one that applies committed entries. A few more threads serve all shards: they
+//! write and restore snapshots, read old entries from the log, and call [`StateMachine::on_time`].
 
 mod addresses;
 mod applying;
@@ -155,6 +154,7 @@ struct Inner<M: StateMachine> {
     busy_times: Vec<BusyTime>,
     /// The tasks that each shard runs at its next tick.
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,
+    /// The queue of committed entries of each shard, and the state for applying them.
     appliers: Vec<ApplyStage<M>>,
     snapshot_queues: SnapshotQueues,
     /// Pending reads of log entries that the shards do not have in memory.
@@ -173,10 +173,10 @@ struct Inner<M: StateMachine> {
     metrics: Metrics,
     /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
     runtime: Option<Handle>,
-    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. [`Host::lead_again`], which resumes leading,
-    /// holds the lock while it notifies the shards, so that it cannot undo a concurrent drain.
+    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. The lock keeps a concurrent
+    /// [`Host::lead_again`] from undoing a drain.
     is_drained: Mutex<bool>,
-    /// The number of shards whose log writes or apply stage are stalled.
+    /// The number of shards that are stalled in writing the log or in applying entries.
     stalled_shards: AtomicU32,
     /// When a log write was last observed to be slow.
     last_slow_write_at: Mutex<Option<std::time::Instant>>,
@@ -195,11 +195,11 @@ impl<M: StateMachine> Host<M> {
         Self::start_with(config, parts, Uncounted::Stays)
     }
 
-    /// Starts the host. `uncounted` is the policy for a replica that has lost its data, and so no longer counts towards a quorum.
+    /// Starts the host. `lost_data_policy` says whether a replica that has lost its data rejoins its group automatically.
     fn start_with(
         config: Config,
         parts: Parts<M>,
-        uncounted: Uncounted,
+        lost_data_policy: Uncounted,
     ) -> Result<Self, StartError> {
         config.validate()?;
         let seed = config.seed.unwrap_or_else(rand::random);
@@ -245,7 +245,7 @@ impl<M: StateMachine> Host<M> {
             machine: &inner.parts.machine,
             snapshots: &*inner.parts.snapshots,
         };
-        let mut shards = start.new_shards(seed, uncounted, &inner.peer_budget, &inner.supervision);
+        let mut shards = start.new_shards(seed, lost_data_policy, &inner.peer_budget, &inner.supervision);
         start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
         let observer = Arc::new(Observer(Arc::downgrade(&inner)));
         inner.parts.log.set_observer(observer.clone());
@@ -297,7 +297,7 @@ impl<M: StateMachine> Host<M> {
             .push(group, ShardInput::TransferLeadership(group, to)))
         .is_err()
         {
-            tracing::debug!(%group, "a transfer while stopping");
+            tracing::debug!(%group, "a leadership transfer was dropped: the host is stopping");
         }
     }
 
@@ -308,7 +308,7 @@ impl<M: StateMachine> Host<M> {
     /// deleted after 15 s without use, provided that another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
         if (self.inner.push(group, ShardInput::MakeSnapshot(group))).is_err() {
-            tracing::debug!(%group, "a snapshot while stopping");
+            tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
         }
     }
 
@@ -317,7 +317,7 @@ impl<M: StateMachine> Host<M> {
     pub fn report_damage(&self, group: GroupId, what: String) {
         let damaged = ShardInput::Damaged(group, GroupError::Damaged(what));
         if self.inner.push(group, damaged).is_err() {
-            tracing::debug!(%group, "damage found while stopping");
+            tracing::debug!(%group, "a damage report was dropped: the host is stopping");
         }
     }
 
@@ -325,7 +325,7 @@ impl<M: StateMachine> Host<M> {
     /// automatically when the load of its shards is uneven, and counts all moves in [`Metrics::moved`].
     pub fn move_to_shard(&self, group: GroupId, shard: u32) {
         if (self.inner.push(group, ShardInput::Move(group, shard))).is_err() {
-            tracing::debug!(%group, "a move while stopping");
+            tracing::debug!(%group, "a move request was dropped: the host is stopping");
         }
     }
 
@@ -384,7 +384,7 @@ impl<M: StateMachine> Host<M> {
         tick_tasks.lock().push(task);
     }
 
-    /// Returns the busy time of each shard since the start, including that of its apply stage.
+    /// Returns the busy time of each shard since the start, including the time spent in applying its entries.
     pub fn shard_times(&self) -> Vec<Duration> {
         self.inner.busy_times.iter().map(BusyTime::total).collect()
     }
@@ -394,7 +394,7 @@ impl<M: StateMachine> Host<M> {
     /// outcome appears in the group's status and events.
     pub fn compact(&self, group: GroupId, index: Index) {
         if (self.inner.push(group, ShardInput::Compact(group, index))).is_err() {
-            tracing::debug!(%group, "a compaction while stopping");
+            tracing::debug!(%group, "a compaction request was dropped: the host is stopping");
         }
     }
 
@@ -476,7 +476,7 @@ impl<M: StateMachine> Inner<M> {
     fn broadcast(&self, input: impl Fn() -> ShardInput<Proposal<M>, Read>) {
         for shard in &self.shards {
             if shard.push(input()).is_err() {
-                tracing::debug!("an input for all shards while stopping");
+                tracing::debug!("an input for all shards was dropped: the host is stopping");
             }
         }
     }
@@ -497,7 +497,7 @@ impl<M: StateMachine> Inner<M> {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.fence(&error);
             // Only the messages that wake idle peers are still sent. They depend on no durable state.
-            effects.send.retain(|it| it.message.is_wake_up_call());
+            effects.send.retain(|envelope| envelope.message.is_wake_up_call());
             if !effects.send.is_empty() {
                 self.parts.transport.send(effects.send);
             }
@@ -514,11 +514,11 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // A node with a new data directory asks to replace the member that has its id. That join request is dropped until the
-        // transport has found no second process with this id (a "twin") at the member's address.
+        // A node that has lost its data asks to replace the member that has its id. That member might still be running. The
+        // request is therefore dropped until the transport has found no such process (a "twin") at the member's address.
         effects.send.retain(|envelope| {
-            let displaced = shard.address_to_check_for_twin(envelope);
-            displaced.is_none_or(|(address, is_join_requested)| {
+            let address_to_check = shard.address_to_check_for_twin(envelope);
+            address_to_check.is_none_or(|(address, is_join_requested)| {
                 transport.may_displace(address, is_join_requested)
             })
         });
@@ -532,7 +532,7 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
-        // Some tasks are returned instead of queued. This thread applies them itself, after it has sent the responses.
+        // A small batch of committed entries is returned instead of queued. This thread applies it after sending the responses.
         let inline_apply_tasks = self.queue_applies(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
@@ -571,12 +571,12 @@ impl<M: StateMachine> Inner<M> {
 
     /// Passes an input from one shard to another.
     ///
-    /// `Adopt` moves a group. The group's pending inputs move to the new mailbox with it. Otherwise later requests, which go to the
-    /// new mailbox, would overtake them.
+    /// An `Adopt` input carries a group that moves to shard `to`. The group's pending inputs move to the new mailbox with it.
+    /// Otherwise later requests, which go to the new mailbox, would overtake them.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.shards[to].push_all(inputs).is_err() {
-                tracing::debug!("a group moves while stopping");
+                tracing::debug!("an input for another shard was dropped: the host is stopping");
             }
         };
         let ShardInput::Adopt(moved) = &input else {
@@ -591,7 +591,7 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.moved.inc();
     }
 
-    /// Stops all shards from serving ("fences" the node) after a fatal error.
+    /// Handles a fatal error of the log or the state machine: the node serves nothing until it is restarted.
     fn fence(&self, error: &LogError) {
         self.metrics.fenced.set(1);
         self.broadcast(|| ShardInput::Fence(error.clone()));

@@ -3,13 +3,13 @@
 //! - **Create.** The state machine returns a point-in-time view, and [`SnapshotStore::save`] writes it to a file. The log is then
 //!   compacted. A state machine that stores its own state only needs a flush, and no file.
 //! - **Send.** The leader's transport copies the file into the peer's store, and then delivers `InstallSnapshot` to the peer.
-//! - **Install.** The peer *restarts* its log: it durably replaces the log by an empty one that begins after the snapshot. Its
-//!   state machine then restores the file.
+//! - **Install.** The peer durably resets its log to an empty one that begins after the snapshot. Its state machine then restores
+//!   the file.
 //!
 //! Three rules make this safe against crashes:
 //! - A file is complete and durable under its final name before it is announced.
 //! - The log is compacted only up to such a file, or up to the state that the state machine has made durable itself.
-//! - The state machine restores a received snapshot only after the log has restarted at the snapshot's index.
+//! - The state machine restores a received snapshot only after the log has been reset.
 //!
 //! After a crash, the log therefore continues either from the state machine's state or from a snapshot file.
 
@@ -144,8 +144,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
         checksum: u32,
     ) -> Result<Box<dyn IncomingSnapshot>, SnapshotError>;
 
-    /// Returns the tracker of the volume's free space, in which space for snapshot files is reserved. Its owner must measure the
-    /// volume several times a second.
+    /// Returns the tracker of the disk's free space, in which space for snapshot files is reserved. Whoever owns the tracker must
+    /// update it with the measured free space several times a second.
     #[doc(hidden)]
     fn account(&self) -> Option<Arc<Account>> {
         None
@@ -216,8 +216,10 @@ pub struct Travelling {
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// `Keep(group, index, keep_from)` replaces `Save` for a state machine that stores its own state. It flushes the state, which
-    /// must then be durable up to `index`, and deletes the snapshots before `keep_from`. If `index` is zero, nothing is flushed.
+    /// Flushes a state machine that stores its own state, and so needs no snapshot file.
+    ///
+    /// The first index is the one up to which the state must become durable; zero skips the flush. The snapshots before the second
+    /// index are deleted afterwards.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
@@ -313,7 +315,7 @@ impl SnapshotTask {
                         return Ok(SnapshotDone::Unsound(error));
                     }
                     Err(error) => {
-                        tracing::warn!(%group, %index, %error, "no snapshot was made; tried again later");
+                        tracing::warn!(%group, %index, %error, "a snapshot could not be written; retrying later");
                         return Ok(SnapshotDone::NotSaved);
                     }
                 }
@@ -323,8 +325,9 @@ impl SnapshotTask {
                 Ok(SnapshotDone::Saved { snapshot, removed })
             }
             Self::Keep(group, index, keep_snapshots_from) => {
-                // The log must not be compacted beyond the state, so the applied index is checked twice. Before the flush, the
-                // state machine may have accepted entries without applying them. During the flush, its unwritten state may fail.
+                // The log will be compacted up to `index`, so the state must really have reached it. That is checked before the
+                // flush, because the state machine may have accepted entries without applying them yet. It is checked again
+                // afterwards, because the group's state may fail during the flush.
                 let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
                 let was_applied = is_applied();
                 let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
@@ -352,7 +355,7 @@ impl SnapshotTask {
             Self::Remove(group) => match machine.remove(group) {
                 Ok(()) => Ok(SnapshotDone::Removed(forget(store, group))),
                 Err(StateError::Group(error)) => {
-                    tracing::error!(%group, %error, "what is left of a group stays until the next start");
+                    tracing::error!(%group, %error, "the state of a removed group cannot be deleted until the next start");
                     Ok(SnapshotDone::NotRemoved)
                 }
                 Err(StateError::Machine(error)) => Err(error),
@@ -372,8 +375,8 @@ impl SnapshotTask {
     }
 }
 
-/// Whether a log is long enough to justify a snapshot of the whole state. The threshold is about a quarter of the state's size.
-/// Snapshots then write at most four bytes for each logged byte, plus 4 MiB each.
+/// Whether a log is long enough to justify a snapshot of the whole state. The threshold is a quarter of the state's size, not
+/// counting its first 4 MiB. A snapshot then writes at most four bytes for each logged byte, plus those 4 MiB.
 #[doc(hidden)]
 pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
     const CHEAP_BYTES: u64 = 4 << 20;
@@ -406,7 +409,7 @@ pub fn restore<M: StateMachine>(
         if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_full(error)) {
             break;
         }
-        tracing::warn!(%group, %index, "the disk was full while a snapshot was taken over: once more");
+        tracing::warn!(%group, %index, "the disk was full during the restore of a snapshot; retrying");
         restored = load_and_restore(machine, store, group, snapshot);
     }
     match restored {
@@ -433,8 +436,8 @@ fn load_and_restore<M: StateMachine>(
     };
     loop {
         match attempt() {
-            // A transient error must not make the file count as lost, because it may be the group's only copy.
-            // `pause_for_shortage` has slept, and the loop tries again.
+            // A shortage of file descriptors or memory is transient, and so is a busy resource. The file must not count as lost,
+            // because it may be the group's only copy. `pause_for_shortage` sleeps, and returns whether to try again.
             Err(RestoreError::Snapshot(error))
                 if (is_shortage(&error) || error.kind() == io::ErrorKind::ResourceBusy)
                     && machine.pause_for_shortage() => {}
@@ -455,7 +458,7 @@ pub fn forget(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
             removed
         }
         Err(error) => {
-            tracing::warn!(%group, %error, "snapshots of a group that is not here stay");
+            tracing::warn!(%group, %error, "the snapshots of a group that is not here cannot be deleted");
             Vec::new()
         }
     }

@@ -1,9 +1,10 @@
-//! Runs a shard's apply stage, which passes committed entries to the state machine. A shard is an event loop that runs many groups,
-//! and a turn is one iteration of that loop. The stage handles its tasks in batches, called rounds.
+//! Passes the committed entries of a shard (an event loop that runs many groups) to the state machine.
 //!
-//! The stage has its own thread, so that a slow state machine delays no heartbeat. A short round runs inline in the shard's turn,
-//! as far as the state machine [can apply it without blocking](StateMachine::try_apply). This happens only while the stage's thread
-//! has no pending work, so tasks keep their order.
+//! Each shard has an *apply stage* for this work: a task queue with its own thread, so that a slow state machine delays no
+//! heartbeat. One batch of tasks is called a *round*.
+//!
+//! A short round runs inline, in the shard's loop, as far as the state machine [can apply it without
+//! blocking](StateMachine::try_apply). That happens only while the queue is empty, so tasks keep their order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::snapshots::Work;
-use super::{Inner, Proposal, Stage};
+use super::{Inner, Proposal, Stage as LatencyPhase};
 use crate::apply::{Applied, Applier};
 use crate::mailbox::Mailbox;
 use crate::shard::{ApplyTask, ShardInput};
@@ -21,9 +22,9 @@ use crate::traits::LogError;
 
 /// A round runs inline if it would take at most a tenth of a tick at the speed of the last round.
 const INLINE_TICK_DIVISOR: u32 = 10;
-/// The maximum bytes that one turn applies inline, however fast the last round was.
+/// The maximum bytes of an inline round, however fast the last round was.
 const MAX_INLINE_BYTES: usize = 1 << 20;
-/// The limits of an inline round for a state machine that does not declare [`StateMachine::applies_inline`].
+/// The limits of an inline round if [`StateMachine::applies_inline`] is false, which means that the state machine may block.
 const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
 const MAX_TRY_APPLY_ENTRIES: u64 = 64;
 
@@ -55,16 +56,16 @@ impl<M: StateMachine> ApplyStage<M> {
         }
     }
 
-    /// Queues tasks for the stage's thread. Only urgent tasks wake it.
-    fn queue(&self, tasks: Tasks<M>, is_urgent: bool) {
+    /// Queues tasks for the stage's thread, and wakes it if `should_wake` is set.
+    fn queue(&self, tasks: Tasks<M>, should_wake: bool) {
         self.queued.fetch_add(tasks.len(), Ordering::Relaxed);
-        let pushed = if is_urgent {
+        let pushed = if should_wake {
             self.mailbox.push_all(tasks)
         } else {
             self.mailbox.push_quietly(tasks)
         };
         if pushed.is_err() {
-            tracing::debug!("entries to be applied while stopping");
+            tracing::debug!("apply tasks were dropped: the host is stopping");
         }
     }
 
@@ -84,16 +85,16 @@ impl<M: StateMachine> ApplyStage<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Queues a turn's tasks for the stage's thread, or returns them if they should run in [`Self::apply_inline`].
+    /// Queues a shard's tasks for the stage's thread, or returns them if they should run in [`Self::apply_inline`].
     pub(super) fn queue_applies(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
-                // The state is captured only when a snapshot thread is ready to write it. If none is, the task is dropped, and
-                // `Work::Begin` makes the next free thread ask the shard for it again.
+                // `Save` captures the state for a snapshot, which needs a snapshot thread that is waiting to write it. If there is
+                // none, the task is dropped. `Work::Begin` makes the next free snapshot thread request it again.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.claim_view_request(*group) => {
                     if !self.push_snapshot_work(Work::Begin(*group)) {
-                        tracing::debug!(%group, "a snapshot while stopping");
+                        tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
                     }
                     return false;
                 }
@@ -101,7 +102,7 @@ impl<M: StateMachine> Inner<M> {
                     entries += blocks.iter().map(|b| u64::from(b.count())).sum::<u64>();
                     bytes += blocks.iter().map(|b| b.bytes().len()).sum::<usize>();
                 }
-                // Registering a waiting proposal costs nothing.
+                // `Await` only registers a proposal that waits for its entry, which is cheap.
                 ApplyTask::Await(..) => {}
                 _ => has_other_work = true,
             }
@@ -121,11 +122,12 @@ impl<M: StateMachine> Inner<M> {
             return tasks;
         }
         // A task that only registers a proposal does not wake the thread. It can wait for its entry or for the next tick.
-        stage.queue(tasks, entries > 0 || has_other_work);
+        let should_wake = entries > 0 || has_other_work;
+        stage.queue(tasks, should_wake);
         Vec::new()
     }
 
-    /// Runs a round within the shard's turn. The entries on which the state machine would block go to the stage's thread.
+    /// Runs a round in the shard's loop. The entries on which the state machine would block go to the stage's thread.
     pub(super) fn apply_inline(&self, shard_id: usize, tasks: Tasks<M>) {
         if tasks.is_empty() {
             return;
@@ -137,7 +139,8 @@ impl<M: StateMachine> Inner<M> {
             round
         });
         if let Some(task) = remainder {
-            self.appliers[shard_id].queue(vec![task], true);
+            let should_wake = true;
+            self.appliers[shard_id].queue(vec![task], should_wake);
         }
     }
 
@@ -168,14 +171,14 @@ impl<M: StateMachine> Inner<M> {
         let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
-                // A traced proposal records the end of its wait for the apply stage, and the end of the state machine's call.
+                // Latency tracing: a proposal's `Apply` phase is its wait for this round, and `Store` is the round itself.
                 for (client, _) in round
                     .completions
                     .iter()
                     .filter(|(_, result)| result.is_ok())
                 {
-                    client.stamp(Stage::Apply, begin);
-                    client.stamp(Stage::Store, end);
+                    client.stamp(LatencyPhase::Apply, begin);
+                    client.stamp(LatencyPhase::Store, end);
                 }
                 if let Some(nanos_per_entry) =
                     (end - begin).as_nanos().checked_div(round.entries as u128)
@@ -203,16 +206,18 @@ impl<M: StateMachine> Inner<M> {
 
     /// Reports a round's results to the shard first, and then to the clients. Returns false if the host is stopping.
     ///
-    /// Otherwise: 1. a client learns that its proposal took effect, and requests a membership change; 2. the leader does not
-    /// know yet that an entry of its term is applied, and refuses the change.
+    /// The opposite order could fail as follows:
+    /// 1. A client learns that its proposal took effect, and requests a membership change.
+    /// 2. The leader does not know yet that an entry of its term is applied, and refuses the change.
     fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
-        // `marks` holds the new applied index of each group.
-        let applied = (!round.marks.is_empty()).then_some(ShardInput::Applied(round.marks));
+        let applied_indexes = round.marks;
+        let applied = (!applied_indexes.is_empty()).then_some(ShardInput::Applied(applied_indexes));
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
+        // A detached group is moving to another shard, and takes its waiting proposals along.
         let detached = round.detached.into_iter();
         let detached =
-            detached.map(|(group, group_state)| ShardInput::Detached(group, group_state));
+            detached.map(|(group, apply_state)| ShardInput::Detached(group, apply_state));
         let is_shard_running =
             self.shards[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
         let completions = round.completions.into_iter();

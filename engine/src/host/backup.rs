@@ -1,7 +1,7 @@
 //! Exports a group's state from a node, and imports it into another cluster.
 //!
-//! An import creates the group on one node, with its snapshot and membership in one log write. The other nodes join and receive the
-//! state from that node. If each node imported its own file, two different files would produce replicas that differ for ever.
+//! An import creates the group on one node only. The other nodes then join, and receive the state from that node. If each node
+//! imported its own file, two different files would produce replicas that differ for ever.
 
 use std::io;
 use std::sync::Arc;
@@ -113,6 +113,7 @@ impl<M: StateMachine> Inner<M> {
             let what = "an earlier import has left it, and the next start of this node deletes it";
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
+        // The group's shard (its event loop) starts it from the file.
         let response = self.call_shard(group, |reply| ShardInput::Import(group, snapshot, reply));
         // A missing response means that the host is stopping. The file stays, because the group may have started from it. If the
         // group has not started, the node deletes the file when it restarts.
@@ -129,7 +130,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
-        // A group can move between the host's event loops (shards). The query can miss it if any move happens meanwhile.
+        // The query can miss a group that moves between the host's event loops (shards), so it counts only if no group has moved.
         let moves = self.shard_map.moves();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());

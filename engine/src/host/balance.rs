@@ -11,7 +11,7 @@ use crate::state_machine::StateMachine;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The load below which a shard keeps all its groups. A load is busy time in thousandths of the elapsed time.
 const MIN_LOAD: u64 = 500;
-/// The minimum difference between the loads of the two shards.
+/// A group moves only if the loads of the busiest and the least busy shard differ by at least this much.
 const MIN_LOAD_GAP: u64 = 250;
 
 /// The total time in nanoseconds that a shard has spent in its event loop and in applying entries.
@@ -59,11 +59,11 @@ impl Balancer {
             })
             .collect();
         if let Some((from, to, share)) = plan_move(&loads)
-// A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
-&& inner.appliers[to as usize].busy_for() < inner.config.tick
+            // A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
+            && inner.appliers[to as usize].busy_for() < inner.config.tick
             && (inner.shards[from].push(ShardInput::Relieve(to, share))).is_err()
         {
-            tracing::debug!("shards are balanced while stopping");
+            tracing::debug!("a rebalancing request was dropped: the host is stopping");
         }
     }
 }

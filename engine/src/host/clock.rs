@@ -1,10 +1,11 @@
-//! The timer thread: calls [`StateMachine::on_time`] periodically, and proposes the commands that it returns.
+//! The timer thread: calls [`StateMachine::on_time`] periodically, and proposes the commands that it returns, such as the expiry
+//! of a client's lease. This work has its own thread, because a state machine may inspect thousands of groups in each call.
 //!
-//! This work has its own thread, because a state machine may inspect thousands of groups in each call.
+//! A command is proposed only after a read index request (thesis §6.4) has shown that the group still has its quorum. Otherwise:
 //!
-//! A command is proposed only after a read index request (thesis §6.4) has shown that the group still has its quorum.
-//! Otherwise: 1. a leader loses its quorum, and a client's lease expires because it cannot be renewed; 2. the leader logs the
-//! expiry; 3. the quorum returns, elects the same node, and commits that entry.
+//! 1. A leader loses its quorum, and a client's lease expires because it cannot be renewed.
+//! 2. The leader logs the expiry.
+//! 3. The quorum returns, elects the same node, and commits that entry.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -51,8 +52,8 @@ impl<M: StateMachine> Inner<M> {
             balancer.rebalance(self); // moves groups from the busiest shard (event loop) to the least busy one
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
             if now - interval_start > STALL_THRESHOLD || !has_space {
-                // Clients could not write during this interval, so they could not renew their leases. Such timeouts are measured
-                // from the start of the leadership, which is therefore reset to the current time.
+                // Clients could not renew their leases during this interval. A lease's timeout counts from the start of this
+                // node's leadership at the earliest, so resetting that start gives each lease its full time again.
                 self.leading.begin_anew();
                 continue;
             }
@@ -101,11 +102,11 @@ impl<M: StateMachine> Inner<M> {
 
     /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them.
     fn propose_confirmed(&self, confirmed: &mut Unconfirmed) {
-        // The start of this node's current leadership, or `None` if it does not lead.
-        let since = self.leading.since(confirmed.group);
-        if since.map_or(confirmed.was_leading, |since| {
-            since > confirmed.requested_at
-        }) {
+        let has_leadership_changed = match self.leading.since(confirmed.group) {
+            Some(leading_since) => leading_since > confirmed.requested_at,
+            None => confirmed.was_leading,
+        };
+        if has_leadership_changed {
             return;
         }
         for command in confirmed.commands.drain(..) {
@@ -118,9 +119,10 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
+    /// Submits a request on behalf of the state machine. A busy or stopping node drops it.
     fn push_machine_request(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) {
         if self.push_request(group, input, ReadError::Stopped).is_err() {
-            tracing::debug!(%group, "a busy node takes no command of its state machine");
+            tracing::debug!(%group, "a request of the state machine was dropped: the node is busy or stopping");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::types::{GroupId, NodeId};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The ticks within which a live peer responds to a heartbeat.
 const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
-/// The number of polls after which a transfer is requested again. A leader aborts a transfer after an election timeout.
+/// The polls in one attempt to transfer. Each attempt repeats the request, because a leader aborts it after an election timeout.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
@@ -71,7 +71,7 @@ impl<M: StateMachine> Host<M> {
         timeout: Duration,
     ) -> HandedOver {
         if self.metrics().fenced.get() != 0 {
-            return HandedOver::default(); // the log has failed and the node is silent, so its peers have elected other leaders
+            return HandedOver::default(); // this node has stopped serving after a fatal error, so its peers elect other leaders
         }
         self.give_way(); // otherwise this node would request the leaderships back
         let mut attempt = 0;
@@ -79,9 +79,9 @@ impl<M: StateMachine> Host<M> {
         // The groups that are still led. The value is the reason why no transfer is possible, or `None` during a transfer.
         let mut kept = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
-        let mut polls = 0;
-        // `status` queries all groups if this list is empty. Only the first and the final polls do that, because it is too
-        // expensive to query ten thousand groups 50 times a second.
+        let mut polls_in_attempt = 0;
+        // The groups to poll. An empty list makes `status` scan all groups. Only the first and the final polls do that, because
+        // scanning ten thousand groups 50 times a second is too expensive.
         let mut still_led = Vec::new();
         let mut has_waited = false;
         let transfers = async {
@@ -101,7 +101,7 @@ impl<M: StateMachine> Host<M> {
                         previously_kept.get(&status.group) == Some(&Some(NO_REACHABLE_VOTER));
                     // A transfer is requested at the start of each attempt, and as soon as a voter becomes reachable.
                     if let Ok(target) = &target
-                        && (polls == 0 || was_unreachable)
+                        && (polls_in_attempt == 0 || was_unreachable)
                     {
                         self.transfer_leadership(status.group, *target);
                     }
@@ -109,21 +109,21 @@ impl<M: StateMachine> Host<M> {
                 }
                 // No transfer is in progress. Confirm that with a full scan, and give unreachable voters one chance to respond.
                 if kept.values().all(Option::is_some) {
-                    let is_waiting = kept
+                    let has_unreachable_voters = kept
                         .values()
                         .any(|reason| *reason == Some(NO_REACHABLE_VOTER));
-                    if is_full_scan && (has_waited || !is_waiting) {
+                    if is_full_scan && (has_waited || !has_unreachable_voters) {
                         return; // no remaining group has a transfer target
                     }
                     if is_full_scan {
                         has_waited = true;
                         tokio::time::sleep(self.inner.config.tick * HEARTBEAT_RESPONSE_TICKS).await;
                     }
-                    (still_led, polls) = (Vec::new(), 0);
+                    (still_led, polls_in_attempt) = (Vec::new(), 0);
                     continue;
                 }
-                polls = (polls + 1) % POLLS_PER_ATTEMPT;
-                attempt += usize::from(polls == 0);
+                polls_in_attempt = (polls_in_attempt + 1) % POLLS_PER_ATTEMPT;
+                attempt += usize::from(polls_in_attempt == 0);
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -147,7 +147,7 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Chooses a group's next leader among the reachable voters with the highest match index. Witnesses do not qualify.
+/// Chooses a group's next leader among the reachable voters with the highest match index. A witness has no data and cannot lead.
 ///
 /// The choice rotates with the group id, so that one node does not get all groups. It also rotates with `attempt`, because the
 /// previous target may have failed or refused.

@@ -40,7 +40,7 @@ impl<M: StateMachine> Drop for MembershipCall<'_, M> {
         calls.remove(&self.group);
         let input = ShardInput::GiveUp(self.group);
         if self.inner.push(self.group, input).is_err() {
-            tracing::debug!(group = %self.group, "a request ended while stopping");
+            tracing::debug!(group = %self.group, "a cancellation was dropped: the host is stopping");
         }
     }
 }
@@ -49,11 +49,11 @@ impl<M: StateMachine> Host<M> {
     /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node.
     /// A repeated call has no effect while this node is a member, even if the membership has changed since.
     ///
-    /// A node that has lost its data gets a new *incarnation* (the random id of its data directory). The other members report
-    /// the mismatch, so the new replica does not count towards the quorum until it has rejoined.
+    /// A node that has lost its data gets a new data directory, with a new random id. The other members notice that this id
+    /// differs from the one that they recorded, so the new replica does not count towards the quorum until it has rejoined.
     ///
-    /// Committed entries can be lost if both of these conditions hold. A new node id avoids the risk.
-    /// - Wiped nodes form a majority together with members that never recorded the earlier incarnations of those nodes.
+    /// This protection fails, and committed entries can be lost, if both conditions below hold. A new node id avoids the risk.
+    /// - The nodes that lost their data form a majority together with members that never recorded their old directory ids.
     /// - That majority elects a leader before any other member reaches it.
     pub async fn bootstrap(
         &self,
@@ -122,7 +122,7 @@ impl<M: StateMachine> Host<M> {
         refused
     }
 
-    /// Sends each shard the requests for all its groups together, so that one loop iteration handles them and writes one batch.
+    /// Sends each shard (event loop) the requests for all its groups together, so that it handles them with one log write.
     fn call_shards<T: Send + 'static>(
         &self,
         groups: Vec<(GroupId, Membership)>,
@@ -161,7 +161,7 @@ impl<M: StateMachine> Host<M> {
     /// are removed.
     ///
     /// Entries that only the removed members had are lost, even if they were acknowledged. Those members must not return with
-    /// their old data. `seen` is the replica's state that the operator saw in [`Host::status`] when deciding to recover.
+    /// their old data. `seen` is the replica's state from [`Host::status`] on which the operator based the decision to recover.
     /// `docs/operations/recovery.md#a-group-has-no-quorum` describes the procedure.
     ///
     /// Returns when the recovery has started; the group's status shows its progress. The recovery needs the vote of every

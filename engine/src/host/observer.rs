@@ -15,9 +15,9 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, NodeId};
 
-/// How long an incoming snapshot waits for its shard to admit it. After a refusal, the leader offers the snapshot again.
+/// How long an incoming snapshot waits for its shard's permission. After a timeout, the leader offers the snapshot again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum messages of a frame that the receiving thread handles itself. The shards' threads handle a larger frame in parallel.
+/// The maximum messages of a received batch that the receiving thread handles itself. The shards' threads handle a larger batch.
 const MAX_INLINE_MESSAGES: usize = 32;
 
 /// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference to the host is weak, because the
@@ -30,22 +30,23 @@ impl<M: StateMachine> Observer<M> {
         if let Some(inner) = self.0.upgrade()
             && inner.push(group, input).is_err()
         {
-            tracing::debug!(%group, "{what} while stopping");
+            tracing::debug!(%group, "{what} was dropped: the host is stopping");
         }
     }
 }
 
 impl<M: StateMachine> LogObserver for Observer<M> {
+    /// Tells a shard that its log writes are durable, up to the write batch with the sequence number `ticket`.
     fn on_durable(&self, shard: u32, ticket: u64) {
         if let Some(inner) = self.0.upgrade()
             && let Some(shard) = inner.shards.get(shard as usize)
             && shard.push(ShardInput::Durable(ticket)).is_err()
         {
-            tracing::debug!("durable while stopping");
+            tracing::debug!("a report of durable writes was dropped: the host is stopping");
         }
     }
 
-    /// Like `on_durable`, but also runs the shard on the calling thread if the shard is idle.
+    /// Like `on_durable`. If the shard is idle, the calling thread also runs its loop, which saves a thread wake-up.
     fn run_durable(&self, shard: u32, ticket: u64) {
         let shard_id = shard as usize;
         if let Some(inner) = self
@@ -66,18 +67,18 @@ impl<M: StateMachine> LogObserver for Observer<M> {
 
     fn on_reclaimed(&self, group: GroupId, index: Index) {
         let input = ShardInput::Reclaimed(group, index);
-        self.push(group, input, "space reclaimed");
+        self.push(group, input, "a report of reclaimed log space");
     }
 
     fn on_unreadable(&self, group: GroupId, index: Index) {
         let input = ShardInput::Unreadable(group, index);
-        self.push(group, input, "entries found unreadable");
+        self.push(group, input, "a report of unreadable entries");
     }
 }
 
 impl<M: StateMachine> Inner<M> {
     /// Splits messages by the shard of their group, and calls `push` once for each shard that has any.
-    fn by_shard(&self, envelopes: Vec<Envelope>, mut push: impl FnMut(usize, Vec<Envelope>)) {
+    fn split_by_shard(&self, envelopes: Vec<Envelope>, mut push: impl FnMut(usize, Vec<Envelope>)) {
         let mut shards = envelopes
             .iter()
             .map(|envelope| self.shard_of(envelope.group));
@@ -102,8 +103,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Puts messages into a shard's mailbox. If it is full, they are dropped. Only a message that wakes an idle replica is kept,
-    /// because Raft does not resend it.
+    /// Puts messages into a shard's mailbox. If it is full, they are dropped. A message that wakes an idle replica is never resent,
+    /// so it is instead set aside until the shard's next tick.
     fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,
@@ -124,19 +125,19 @@ impl<M: StateMachine> Inner<M> {
 impl<M: StateMachine> TransportObserver for Observer<M> {
     fn on_messages(&self, envelopes: Vec<Envelope>) {
         if let Some(inner) = self.0.upgrade() {
-            inner.by_shard(envelopes, |shard_id, envelopes| {
+            inner.split_by_shard(envelopes, |shard_id, envelopes| {
                 inner.push_messages(shard_id, envelopes);
             });
         }
     }
 
-    /// Like `on_messages`, but a small frame also runs its idle shards on the calling thread.
+    /// Like `on_messages`. For a small batch, the calling thread also runs the loops of the shards that are idle.
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         let is_small = envelopes.len() <= MAX_INLINE_MESSAGES;
         let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
             return self.on_messages(envelopes);
         };
-        inner.by_shard(envelopes, |shard_id, envelopes| {
+        inner.split_by_shard(envelopes, |shard_id, envelopes| {
             inner.push_and_run(shard_id, || inner.push_messages(shard_id, envelopes));
         });
     }
@@ -160,9 +161,10 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         }
     }
 
-    fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending) {
-        let input = ShardInput::SnapshotSending(snapshot, sending);
-        self.push(snapshot.group, input, "a snapshot sent");
+    /// Reports the progress of an outgoing snapshot transfer.
+    fn on_snapshot_sending(&self, transfer: Travelling, progress: SnapshotSending) {
+        let input = ShardInput::SnapshotSending(transfer, progress);
+        self.push(transfer.group, input, "the progress of a snapshot transfer");
     }
 
     /// Admits a snapshot only from a member or from the replica's leader. Otherwise:
@@ -189,7 +191,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
 
     fn on_snapshot_received(&self, envelope: Envelope) {
         let (group, input) = (envelope.group, ShardInput::SnapshotReceived(envelope));
-        self.push(group, input, "a snapshot received");
+        self.push(group, input, "a received snapshot");
     }
 
     fn on_peer_down(&self, node: NodeId) {

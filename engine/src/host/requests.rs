@@ -19,14 +19,14 @@ use crate::state_machine::StateMachine;
 use crate::traits::Room;
 use crate::types::{GroupId, Index};
 
-/// The client of a proposal.
+/// The client of a proposal: the channel for its response, and its latency trace if it has one.
 pub(super) struct Client<O> {
     pub response: oneshot::Sender<Result<O, ProposeError>>,
     pub timeline: Option<Arc<Timeline>>,
 }
 
 impl<O> Client<O> {
-    /// Records the end of a stage, if the proposal's latency is being traced.
+    /// Records the end of one stage of the proposal's latency trace, if it has one.
     pub fn stamp(&self, stage: Stage, at: Instant) {
         if let Some(timeline) = &self.timeline {
             timeline.stamp(stage, at);
@@ -47,8 +47,8 @@ pub struct Pending<T, E> {
     /// The error to return if no response arrives.
     error: Option<E>,
     /// The proposal's share of the node's memory budget. It is released when this future is dropped, even without a response.
-    /// Otherwise: 1. a group loses its quorum; 2. its clients time out, but their proposals keep the whole budget; 3. no other
-    /// group on this node can accept a proposal.
+    /// Otherwise the timed-out proposals of a group without a quorum could keep the whole budget, and no other group on this node
+    /// could accept a proposal.
     charge: Option<Charge>,
 }
 
@@ -124,7 +124,7 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         let log = &*inner.parts.log;
-        // The group's `Room` says whether the log accepts another entry of this group, is overloaded, or has a full disk.
+        // The log may be overloaded, or its disk full. `room_of` makes an exception for groups that may use the disk's reserve.
         match inner.supervision.room_of(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
@@ -173,8 +173,8 @@ impl<T> Drop for Responses<T> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Sends responses to clients. A batch of several responses is handed to one task on the clients' runtime. Waking each client
-    /// from an outside thread would take a lock in that runtime each time, and might wake a thread.
+    /// Sends responses to clients. Several responses are sent by one task on the clients' runtime. That is cheaper than waking each
+    /// client from an outside thread, which takes a lock in the runtime and may wake one of its threads.
     pub(super) fn send_responses<T: Send + 'static>(
         &self,
         responses: Vec<(oneshot::Sender<T>, T)>,
@@ -195,7 +195,7 @@ impl<M: StateMachine> Inner<M> {
     ) -> Result<(), E> {
         let limit = Weight {
             count: self.config.inbox_requests,
-            bytes: self.config.queue_bytes, // also bounds proposals whose future was dropped, and whose `Charge` was released
+            bytes: self.config.queue_bytes, // a dropped future releases its `Charge`, but its proposal still uses memory here
         };
         let bytes = match &input {
             ShardInput::Propose(_, command, _) => command.len(),

@@ -38,7 +38,7 @@ impl<M: StateMachine> Host<M> {
         self.propose_timed(group, command, timeout, None).await
     }
 
-    /// Like [`Host::propose_within`], and records the duration of each stage in `timeline`.
+    /// Like [`Host::propose_within`], and records in `timeline` where the proposal has spent its time.
     pub async fn propose_timed(
         &self,
         group: GroupId,
@@ -50,7 +50,6 @@ impl<M: StateMachine> Host<M> {
         let mut backoff = Backoff::between(RETRY_MIN, RETRY_MAX);
         loop {
             let propose = || self.propose_once(group, command.clone(), timeline.cloned());
-            // `run_client_call` counts the open calls of the group's shard, to detect that it is busy.
             match timeout_at(deadline, self.inner.run_client_call(group, propose)).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)

@@ -27,7 +27,7 @@ impl ShardMap {
         self.with(group, shards, |shard| shard)
     }
 
-    /// Calls `push` with the group's shard. The group cannot move during the call, so its inputs keep their order.
+    /// Calls `push`, which queues an input, with the group's shard. The group cannot move meanwhile, so its inputs stay in order.
     pub fn with<T>(&self, group: GroupId, shards: usize, push: impl FnOnce(usize) -> T) -> T {
         let moved = self.moved.read();
         push(

@@ -1,11 +1,12 @@
-//! Schedules snapshot work. A snapshot is written from a *view*, which is a point-in-time copy of a group's state. The view is
-//! taken only when a thread is free to write it. The *apply stage*, the worker that applies committed entries, takes the view.
+//! Schedules the work of the snapshot threads.
 //!
-//! ```text
-//! shard: a snapshot is due ─▶ queue ─▶ a thread requests the view from the shard ─▶ the apply stage takes the view
-//!                                         └───────────── the thread writes it ◀─────────────┘
-//! ```
-//! A view can keep the old data of all groups in memory, so it must not wait in the queue. Otherwise:
+//! A snapshot is written from a *view*, which is a point-in-time copy of a group's state:
+//!
+//! 1. The group's shard (its event loop) finds that a snapshot is due, and queues [`Work::Begin`].
+//! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
+//! 3. The shard has the view taken between two applied entries, and the waiting thread writes it.
+//!
+//! The view is taken this late because it can keep old data of all groups in memory. If it waited in the queue:
 //!
 //! 1. The snapshots of thousands of groups are due at once.
 //! 2. The last view waits for minutes.
@@ -39,9 +40,9 @@ impl Work {
     /// Adds the work to `queue`. Returns false if the host is stopping.
     fn enqueue(self, queue: &TaskQueue<Self>) -> bool {
         match self {
-            // `Keep` is the flush that replaces a snapshot for a state machine that stores its own state.
+            // `Keep` flushes a state machine that stores its own state. It stands in for a snapshot, so it has the same priority.
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
-            // A joining or leaving group may wait for any other task, so those tasks overtake what may be thousands of snapshots.
+            // All other tasks overtake what may be thousands of snapshots, because a joining or leaving group may wait for them.
             Self::Task(_) => queue.push_urgent(self).is_ok(),
         }
     }
@@ -49,9 +50,9 @@ impl Work {
 
 /// A snapshot thread's pending request for the view of a group.
 struct ViewRequest {
-    /// The shard has passed the request on to the apply stage.
-    is_forwarded: bool,
-    /// Delivers the task with the view, or a task that says that there is no view.
+    /// Whether a task that takes the view for this request has been queued.
+    is_reserved: bool,
+    /// Delivers `SnapshotTask::Save` with the view, or `Skip` or `Postpone` if no view was taken.
     reply: mpsc::Sender<SnapshotTask>,
 }
 
@@ -74,14 +75,14 @@ impl SnapshotQueues {
         }
     }
 
-    /// Returns whether a thread is waiting for the group's view, and marks its request as forwarded. If none is waiting, the
-    /// caller queues [`Work::Begin`], and the shard is asked again when a thread is free.
+    /// Reserves the thread that is waiting for the group's view. Returns false if there is none, or if it is already reserved. The
+    /// caller must then queue [`Work::Begin`] instead of taking a view.
     pub fn claim_view_request(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
             .as_mut()
             .and_then(|view_requests| view_requests.get_mut(&group));
-        request.is_some_and(|request| !std::mem::replace(&mut request.is_forwarded, true))
+        request.is_some_and(|request| !std::mem::replace(&mut request.is_reserved, true))
     }
 
     /// Closes the queues, and wakes all waiting threads.
@@ -116,7 +117,7 @@ impl<M: StateMachine> Inner<M> {
                     .push(group, ShardInput::SnapshotDone(group, done))
                     .is_err()
                 {
-                    tracing::debug!(%group, "work on a snapshot ended while stopping");
+                    tracing::debug!(%group, "the outcome of a snapshot task was dropped: the host is stopping");
                 }
             }
             Err(error) => {
@@ -131,7 +132,7 @@ impl<M: StateMachine> Inner<M> {
         self.parts.machine.prepare_snapshot(group);
         let (reply, view) = mpsc::channel();
         let request = ViewRequest {
-            is_forwarded: false,
+            is_reserved: false,
             reply,
         };
         self.snapshot_queues

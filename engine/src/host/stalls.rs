@@ -10,7 +10,7 @@ use crate::state_machine::StateMachine;
 
 /// A call of the state machine is stalled after this many election timeouts.
 const APPLY_ELECTION_TIMEOUTS: u32 = 5;
-/// The minimum *stall timeout*, after which a log write counts as stalled. That timeout is otherwise one election timeout.
+/// A log write is stalled after the *stall timeout*, which is one election timeout but at least this long.
 const MIN_LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a stalled write, the shard counts as stalled for this many stall timeouts. Otherwise a disk that takes seconds for each
 /// write would look healthy between two writes.
@@ -52,7 +52,8 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Updates a shard's stall state. The log's wait is counted in ticks, so a pause of the process is not a stall.
+    /// Updates a shard's stall state. `log_wait_ticks` is the age of its oldest unfinished log write. That age is counted in ticks,
+    /// so that a pause of the process is not a stall.
     pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut Stall) {
         let tick = self.config.tick;
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));

@@ -44,7 +44,7 @@ impl<M: StateMachine> Host<M> {
             let mut responses = Vec::new();
             for (shard_id, shard) in self.inner.shards.iter().enumerate() {
                 let (sender, receiver) = oneshot::channel();
-                let input = request(shard_id, Box::new(move |found| drop(sender.send(found))));
+                let input = request(shard_id, Box::new(move |items| drop(sender.send(items))));
                 if input.is_some_and(|input| shard.push(input).is_ok()) {
                     responses.push(receiver);
                 }

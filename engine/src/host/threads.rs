@@ -1,4 +1,4 @@
-//! Spawns the host's threads, and stops the node from serving ("fences" it) when one of them panics.
+//! Spawns the host's threads, handles their panics, and runs the threads that read old log entries.
 
 use std::fmt;
 use std::io;
@@ -40,17 +40,17 @@ impl fmt::Display for Thread {
     }
 }
 
-/// Fences the node if its thread panics. Otherwise:
+/// Stops the node from serving if its thread panics. Otherwise:
 ///
 /// 1. An assertion fails in one group, which ends the shard's thread.
 /// 2. Requests for the shard's other groups still enter its mailbox.
 /// 3. Their callers wait for ever, while the node's other shards continue to lead.
-struct Guard<M: StateMachine> {
+struct PanicGuard<M: StateMachine> {
     inner: Arc<Inner<M>>,
     thread: Thread,
 }
 
-impl<M: StateMachine> Drop for Guard<M> {
+impl<M: StateMachine> Drop for PanicGuard<M> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.inner.on_thread_panic(self.thread);
@@ -59,7 +59,7 @@ impl<M: StateMachine> Drop for Guard<M> {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Starts a named thread, which fences the node if it panics.
+    /// Starts a named thread. If it panics, the node stops serving.
     pub(super) fn spawn(
         &self,
         thread: Thread,
@@ -69,7 +69,7 @@ impl<M: StateMachine> Host<M> {
         let spawned = std::thread::Builder::new()
             .name(thread.to_string())
             .spawn(move || {
-                let _guard = Guard {
+                let _guard = PanicGuard {
                     inner: Arc::clone(&inner),
                     thread,
                 };
@@ -82,8 +82,8 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// The maximum number of log reads (fetches) in a reader's batch. Batching helps after a start: thousands of groups then fetch a
-/// few entries each, and every single response would wake a shard.
+/// The maximum number of log reads (fetches) in a reader's batch. After a start, thousands of groups fetch a few entries each.
+/// Without batches, every response would wake a shard.
 const MAX_FETCHES: usize = 32;
 
 impl<M: StateMachine> Inner<M> {
@@ -96,7 +96,7 @@ impl<M: StateMachine> Inner<M> {
                 self.turns[shard_id].end(); // drops the shard's replicas
                 self.shards[shard_id].abandon();
                 self.appliers[shard_id].mailbox.close();
-                // Idle peers expect no heartbeats, and the dropped replicas cannot notify them. The closed connections do that.
+                // The peers of idle groups expect no heartbeats, so only closed connections can reveal the failure to them.
                 self.parts.transport.shut_down();
             }
             Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),

@@ -30,7 +30,7 @@ pub enum Stage {
     Peers,
     /// The shard's loop iteration that commits the entry.
     Commit,
-    /// Waiting for the apply stage, which may be busy with other entries.
+    /// Waiting for the state machine, which may be busy with other entries.
     Apply,
     /// The call of the state machine.
     Store,
@@ -80,8 +80,9 @@ impl Timeline {
         }
     }
 
-    /// Returns the name and duration of each stage. The durations add up to the time from the request's beginning to `end`. The
-    /// time after the last record is assigned to the next stage, so an abandoned request shows what it was waiting for.
+    /// Returns the name and duration of each stage. The durations add up to the time from the request's beginning to `end`.
+    ///
+    /// The time after the last recorded stage goes to the stage that follows it, so an abandoned request shows what it waited for.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
         // Walk backwards: each recorded end is also the start of the next stage.
@@ -93,6 +94,7 @@ impl Timeline {
                 stages.push((next_stage_name, next_stage_end.saturating_sub(ended)));
                 (next_stage_name, next_stage_end) = (stage_name, ended);
             } else if stages.is_empty() {
+                // No later stage has been recorded. The earliest of these trailing stages is the one still in progress.
                 next_stage_name = stage_name;
             }
         }
@@ -176,6 +178,7 @@ mod tests {
     #[test]
     fn stages_add_up_and_an_unfinished_request_shows_what_it_waits_for() {
         use Stage::{Log, Peers, Queue, Store};
+        // Each case has the recorded stage ends and the expected durations, in seconds. The request ends after 10 s.
         for (stamps, want) in [
             (&[][..], &[("admission", 10)][..]),
             (&[(Queue, 1), (Queue, 5)], &[("queue", 1), ("leader", 9)]),

@@ -1,9 +1,9 @@
-//! Runs the loop iterations ("turns") of a shard, which is an event loop for many groups. A turn runs either on the shard's own
-//! thread or on a caller's thread.
+//! Runs a shard, which is an event loop for many groups. One iteration of the loop is a *turn*: it takes the inputs from the
+//! shard's mailbox, and executes their effects.
 //!
-//! While the shard's thread sleeps, a caller with a small input *borrows* the shard and runs the turn itself, which saves a
-//! thread wake-up. The shard's thread handles ticks, rare kinds of input and large batches. It also handles all inputs under
-//! load, because queued inputs form batches.
+//! Turns normally run on the shard's own thread. While that thread sleeps, a caller with a small input may *borrow* the shard and
+//! run the turn itself, which saves a thread wake-up. Ticks, rare kinds of input and large batches are left to the shard's thread.
+//! So are all inputs under load, because they then form batches in the mailbox.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -29,15 +29,14 @@ const MAX_BORROWED_TURNS: usize = 6;
 const MAX_BORROWED_WORK: usize = 64;
 /// With more client calls than this in flight, the shard is not borrowed: batching saves more than the thread handoff costs.
 const MAX_CALLS_TO_BORROW: usize = 4;
-/// With more calls than this in flight, the shard counts as busy until its next tick. The flag is needed because the clients of one
-/// batch finish together, so the count drops briefly after each batch. Without the flag, the first calls of the next batch would
-/// each borrow the shard.
+/// With more calls than this in flight, the shard counts as busy until its next tick, and is not borrowed. The count alone is not
+/// enough: it drops briefly when the calls of one batch finish together, and the next calls would then each borrow the shard.
 const BUSY_CALLS: usize = 12;
 
 type Input<M> = ShardInput<Proposal<M>, Read>;
 
-/// The state shared by the threads that run one shard. The shard's mailbox (its input queue) lets only one thread run the shard at
-/// a time, so the lock on `running` is never contended.
+/// The state shared by the threads that run one shard. The mailbox lets only one thread run the shard at a time, so the lock on
+/// `running` is never contended.
 pub(super) struct Turns<M: StateMachine> {
     /// `None` before the shard has started, and after it has stopped and its clients have been notified.
     running: Mutex<Option<Running<M>>>,
@@ -83,9 +82,9 @@ impl<M: StateMachine> Turns<M> {
 }
 
 /// A guard that counts a client's call as in flight.
-struct Call<'a>(&'a AtomicUsize);
+struct CallGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -158,7 +157,7 @@ impl<M: StateMachine> Inner<M> {
     fn on_tick(&self, shard_id: usize, running: &mut Running<M>, stall: &mut Stall) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
-                // The `Host` methods of the same names describe these requests. `cast_out` stops a replica before its export.
+                // The variants of `TickTask` describe these requests.
                 TickTask::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 TickTask::Discard(group) => running.shard.discard(group),
                 TickTask::DiscardExported(group) => running.shard.discard_exported(group),
@@ -167,29 +166,29 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }
         }
-        // A quiesced replica is an idle one that expects no heartbeats. Messages that wake it go through the mailbox, so that they
-        // do not overtake an earlier request to quiesce.
-        let calls = self.turns[shard_id].wake_ups.take();
-        if !calls.is_empty()
+        // Retry the wake-up messages that did not fit into the mailbox. They queue behind its other messages, so that a wake-up
+        // does not overtake an earlier request to go idle.
+        let wake_ups = self.turns[shard_id].wake_ups.take();
+        if !wake_ups.is_empty()
             && self.shards[shard_id]
-                .push(ShardInput::Messages(calls))
+                .push(ShardInput::Messages(wake_ups))
                 .is_err()
         {
-            tracing::debug!("wake-up calls while stopping");
+            tracing::debug!("wake-up messages were dropped: the host is stopping");
         }
-        // A pulse counts the frames from a peer. The shard uses these counts to detect peers that have fallen silent.
+        // `pulses` has a count of the frames received from each peer. An unchanged count tells the shard that a peer is silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
         self.turns[shard_id].is_busy.store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
-        // `tend` wakes a mailbox's thread for items that were queued without a wake-up, and shrinks an empty mailbox.
+        // Mailbox maintenance: wake the thread for items that were queued without a wake-up, and free unused memory.
         self.shards[shard_id].tend();
         self.appliers[shard_id].mailbox.tend();
     }
 
     /// Runs one turn, and returns whether the shard wants another. `now` must be read after the inputs were taken, so that a
-    /// lease that is valid at `now` was also valid when the requests were made.
+    /// leader's read lease that is valid at `now` was also valid when the requests were made.
     fn turn(
         &self,
         shard_id: usize,
@@ -200,8 +199,8 @@ impl<M: StateMachine> Inner<M> {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
         let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
-        // Appends that the transport has dropped are reported first, so that a leader sends no further entries after the gap. The
-        // report waits for the next turn, and does not trigger one.
+        // Appends that the transport dropped in the previous turn are reported first, so that a leader sends no further entries
+        // after the gap. They do not trigger a turn by themselves.
         let initial_inputs = [
             time,
             ShardInput::Unsent(std::mem::take(&mut running.unsent)),
@@ -218,7 +217,7 @@ impl<M: StateMachine> Inner<M> {
         wants_turn
     }
 
-    /// Makes a client's request, and waits for its response.
+    /// Makes a client's request, and waits for its response. The call is counted meanwhile, to detect that the shard is busy.
     pub(super) async fn run_client_call<F: Future>(
         &self,
         group: GroupId,
@@ -228,7 +227,7 @@ impl<M: StateMachine> Inner<M> {
         if self.turns[shard_id].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
             self.turns[shard_id].is_busy.store(true, Ordering::Relaxed);
         }
-        let _call = Call(&self.turns[shard_id].calls);
+        let _call = CallGuard(&self.turns[shard_id].calls);
         self.push_and_run(shard_id, request).await
     }
 
@@ -245,8 +244,9 @@ impl<M: StateMachine> Inner<M> {
             if outcome.is_err() {
                 self.on_thread_panic(Thread::Shard(shard_id));
             }
-            // After a panic, the shard's thread is woken so that it can exit.
-            self.shards[shard_id].give_back(outcome.unwrap_or(true));
+            // The shard's thread is woken if work remains, or after a panic so that it can exit.
+            let should_wake = outcome.unwrap_or(true);
+            self.shards[shard_id].give_back(should_wake);
         }
         pushed
     }

@@ -1,11 +1,11 @@
 //! Keeps the wake-up messages that did not fit into the full inbox of a shard (an event loop), until the shard's next tick.
 //!
-//! The replicas of an idle group are *quiesced*: they exchange no heartbeats. A wake-up message ends that state. Raft repeats all
-//! other messages, but a wake-up is sent only once, so it must not be dropped. Otherwise:
+//! The replicas of an idle group sleep: they exchange no heartbeats and start no elections. A wake-up message ends that state.
+//! Raft repeats all other messages, but a wake-up is sent only once, so it must not be dropped. Otherwise:
 //!
-//! 1. A leader quiesces its followers.
+//! 1. A leader tells its followers to sleep.
 //! 2. The leader steps down while one follower's inbox is full.
-//! 3. That follower stays quiesced although it has no leader.
+//! 3. That follower stays asleep although it has no leader.
 
 use std::collections::BTreeMap;
 
