@@ -80,7 +80,7 @@ impl Admin for AdminService {
         request: Request<MakeSnapshotRequest>,
     ) -> Reply<MakeSnapshotResponse> {
         let group = convert::group_id(request.into_inner().group_id)?;
-        // `snapshot_of` takes a snapshot, and returns the group's status. Its field `snapshot` is the snapshot's log index.
+        // The status's field `snapshot` is the log index of the latest snapshot.
         let index = self.0.snapshot_of(group).await?.snapshot.0;
         Ok(Response::new(MakeSnapshotResponse { index }))
     }

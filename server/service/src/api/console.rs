@@ -27,6 +27,7 @@ pub(crate) struct ConsoleService(pub Arc<Console>);
 impl ConsoleService {
     /// Returns the caller's role on this node. A caller without one gets the lowest role.
     fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
+        // The gate checks each client's identity and permissions.
         let role = self.0.node().gate.role(request.extensions())?;
         Ok(role.unwrap_or(Role::Read))
     }
@@ -35,7 +36,7 @@ impl ConsoleService {
 #[tonic::async_trait]
 impl console_server::Console for ConsoleService {
     async fn overview(&self, request: Request<OverviewRequest>) -> Reply<OverviewResponse> {
-        // The role's name is that of its command-line flag, without the dashes.
+        // A role is named after the command-line flag that assigns it: `--reader` gives "reader".
         let flag = self.role(&request)?.flag();
         let role = flag.trim_start_matches('-').to_owned();
         let overview = self.0.overview().await;

@@ -1,8 +1,7 @@
 //! `multiraft.cluster.v1.Directory`: the calls to the directory, the Raft group that holds the cluster's metadata.
 //!
-//! Any node accepts these calls, and passes them to the directory's leader.
-//!
-//! An [`Order`] is a command for the directory's leader. The `agent` field is this node's client for that leader.
+//! Any node accepts these calls. Its `agent`, a client of the directory's leader, forwards them. Most calls are sent as an
+//! [`Order`], which is the protobuf type for a command to that leader.
 
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
-//! Middleware that refuses calls whose client lacks the required role, and audits the calls that change something
-//! or copy a group.
+//! Middleware that checks the client's role for administrative calls, and writes the audit log.
 //!
-//! A node runs either as a host of many groups, or as an etcd member with one group. On an etcd member, that group's access rules
-//! also guard the node's own services (`guarding_group`). The [`Gate`] finds a request's group and checks the client's permissions.
+//! Who may administer a node depends on its mode:
+//! - A host of many groups gives each client a role: reader, writer or operator.
+//! - A node that replaces an etcd member serves one group. The user `root` of that group is the node's operator, or every
+//!   client while authentication is disabled.
+//!
+//! The [`Gate`] knows the mode, the roles and each group's users, and performs the checks.
 
 use std::time::Duration;
 
@@ -30,10 +33,10 @@ const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
 /// The size limit for audited calls that need no operator role. The audit decodes each request, and unknown fields then take 100
 /// times their size in memory.
 const SMALL_REQUEST_BYTES: usize = 1 << 10;
-/// How long an audited call of a group's root user keeps its permit. The number of permits thus limits the calls per period.
-const AUDITED_PERIOD: Duration = Duration::from_secs(30);
+/// The period of the rate limit for a group's audited calls. Each call holds one of the group's permits for this long.
+const AUDIT_RATE_PERIOD: Duration = Duration::from_secs(30);
 
-/// Refuses a call to the node's own services that arrived on a group's port.
+/// Refuses a request that arrived on a port dedicated to one group. Such a port serves only etcd's API.
 pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     match extensions.get() {
         Some(PortGroup(group)) => Err(Status::permission_denied(format!(
@@ -43,16 +46,16 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     }
 }
 
-/// Authorizes a call.
+/// Authorizes a call that needs a role on the node, or is audited.
 ///
-/// A method that needs no role on the node needs the group's root user instead. Such calls are rate-limited for each group, so
-/// that one group cannot flood the audit log.
+/// An audited call that needs no role, such as etcd's `Snapshot`, is reserved for the group's user `root`. Such calls are
+/// rate-limited for each group, so that one group cannot flood the audit log.
 async fn authorize(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
     method: Method,
 ) -> Result<(), Status> {
-    // On an etcd member, the user `root` may change the membership, as in etcd.
+    // On an etcd member, the user `root` may change the membership, as in etcd. `admit` checks the caller's permission.
     if method.kind == Kind::Membership && gate.mode().is_root_operator() {
         return gate.admit(head, Need::Root).await.map(drop);
     }
@@ -60,17 +63,18 @@ async fn authorize(
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
-        // These calls skip the wait for up-to-date access rules, so they also work on an etcd member without a quorum.
-        let is_exempt = |group| {
+        // An etcd member derives the role from its group's access rules, so it normally waits until they are up to date. The
+        // following calls skip that wait, so that they also work without a quorum.
+        let skips_catch_up = |group| {
             role == Role::Read
+                // A client whose certificate names `root` stays root under any access rules.
                 || (method.is_export() && gate.is_certified_root(head))
                 || (method.is_recovery() && !gate.backend().has_leader(group))
         };
         if let Some(group) = gate.mode().guarding_group()
-            && !is_exempt(group)
+            && !skips_catch_up(group)
         {
             gate.check_role(head.extensions(), role)?;
-            // An etcd member that has just started makes calls wait until it is ready.
             if gate.is_opening() {
                 gate.opened().await;
             }
@@ -85,7 +89,7 @@ async fn authorize(
         .try_take(group)
         .ok_or(BackendError::Busy)?;
     tokio::spawn(async {
-        tokio::time::sleep(AUDITED_PERIOD).await;
+        tokio::time::sleep(AUDIT_RATE_PERIOD).await;
         drop(permit);
     });
     Ok(())
@@ -103,6 +107,7 @@ pub(crate) async fn guard(
     if role.is_none() && !method.is_audited() {
         return next.run(request).await;
     }
+    // `head` is the request without its body.
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
@@ -137,13 +142,14 @@ pub(crate) async fn guard(
     // A request stream carries bulk data, which is not logged.
     let descriptor = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
     let input = descriptor.map(|descriptor| descriptor.input());
-    let response = match audit.read(request, max_bytes, input).await {
+    let response = match audit.record_request(request, max_bytes, input).await {
         Ok(request) => {
-            audit.write("begun"); // in case the process dies before the call ends
+            audit.log("begun"); // in case the process dies before the call ends
             next.run(request).await
         }
         Err(status) => status.into_http(),
     };
+    // A status in the headers has ended the call. A response stream reports its status only at its end.
     match Status::from_header_map(response.headers()) {
         Some(status) => audit.end(status.code()),
         None if method.has_response_stream() => {
@@ -160,6 +166,7 @@ pub(crate) async fn guard(
 struct Audit {
     call: String,
     client: Option<String>,
+    /// The client's network address.
     from: Option<String>,
     /// The group of a call to etcd's API, whose request message does not name the group.
     group: Option<u32>,
@@ -171,7 +178,7 @@ struct Audit {
 
 impl Audit {
     /// Records the request's message as JSON, and returns the request.
-    async fn read(
+    async fn record_request(
         &mut self,
         request: Request,
         max_bytes: usize,
@@ -204,7 +211,7 @@ impl Audit {
         self.code = code;
     }
 
-    fn write(&self, outcome: &str) {
+    fn log(&self, outcome: &str) {
         let Self {
             call,
             client,
@@ -219,6 +226,6 @@ impl Audit {
 
 impl Drop for Audit {
     fn drop(&mut self) {
-        self.write(&format!("{:?}", self.code));
+        self.log(&format!("{:?}", self.code));
     }
 }

@@ -1,7 +1,7 @@
 //! The gRPC services and HTTP pages.
 //!
-//! A handler decodes a request, calls one operation or the `Gate`, and encodes the result. The gate is the path to a group's log
-//! and state, and applies the access and admission checks.
+//! A handler decodes a request, passes it on, and encodes the result. Administrative calls go to `crate::operations`. Calls of
+//! etcd's API go to the `Gate`, which checks permissions and limits before it accesses a group's log and state.
 
 pub mod admin;
 pub mod console;
@@ -20,7 +20,7 @@ type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
 
 /// Returns how long a call may wait for other nodes.
 ///
-/// `patience` is slightly less than the timeout that the client has sent. A default applies if it has sent none.
+/// The limit is 95 % of the client's timeout, so that an error still reaches the client. A default applies if it sends none.
 fn call_timeout<T>(request: &tonic::Request<T>) -> std::time::Duration {
     crate::groups::convert::patience(request.metadata())
         .unwrap_or(crate::operations::OPERATION_TIMEOUT)

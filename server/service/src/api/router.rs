@@ -59,7 +59,7 @@ pub(crate) fn serve(
     let node = operations.node.clone();
     // The agent is the part of this node that communicates with the cluster's metadata group (the directory).
     let agent = Arc::clone(&operations.agent);
-    // Nonzero once the node's log or store has failed.
+    // This gauge is nonzero once the node's log or state machine has failed.
     let failed = node.host.metrics().fenced.clone();
     let requests = Arc::clone(&metrics.calls);
     let pages = health::router(node.gate.clone(), metrics);
@@ -132,8 +132,10 @@ fn services(
 
 /// Refuses requests that are not gRPC, to prevent cross-site request forgery.
 ///
-/// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check: 1. an operator runs a node on their
-/// own machine; 2. they open a malicious web page; 3. its script posts to the node, which does not authenticate local clients.
+/// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check:
+/// 1. an operator runs a node on their own machine;
+/// 2. they open a malicious web page;
+/// 3. its script posts to the node, which does not authenticate local clients.
 ///
 /// A browser cannot pass the check: it uses HTTP/2 only with TLS, and sends a preflight request before it uses gRPC's content type.
 async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {

@@ -24,6 +24,7 @@ use multiraft_proto::kv_command::auth_change::Change;
 use multiraft_proto::kv_command::{AuthChange, AuthEnabling};
 use tonic::{Request, Response, Status};
 
+use super::LINEARIZABLE;
 use crate::admission::Lane;
 use crate::api::Reply;
 use crate::groups::backend::Backend;
@@ -52,7 +53,8 @@ impl<B: Backend> AuthService<B> {
     ) -> Result<T, Status> {
         let limit = &self.gate.admission.password_hashes;
         let group_permit = limit.group.take(group).await;
-        // Wait for the group's rate limit first, so that a throttled group holds none of the permits that all groups share.
+        // Each group (tenant) has a token bucket with a separate rate limit for each kind of work (lane). Wait for it first, so
+        // that a throttled group holds none of the permits that all groups share.
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await;
         let node_permit = limit.node.take(()).await;
         // `ask_in` runs the closure on a blocking thread, and charges its time to the group's rate limit for passwords.
@@ -71,9 +73,10 @@ impl<B: Backend> AuthService<B> {
         request: &Request<T>,
         password: String,
     ) -> Result<String, Status> {
+        // `sender` returns the group that the request selects, and the caller's credentials.
         let (group, credentials) = self.gate.sender(request)?;
-        // A read barrier makes the permission check see the latest rules. `false` selects a linearizable read.
-        self.gate.barrier(group, false).await?;
+        // A read barrier waits until this replica is up to date, so the permission check sees the latest rules.
+        self.gate.barrier(group, LINEARIZABLE).await?;
         self.gate.check(group, &credentials, Need::Root).await?;
         // `member` is set if the node runs as an etcd member, which can configure the hash cost. Zero selects the default cost.
         let hash_cost = self
@@ -93,7 +96,8 @@ impl<B: Backend> AuthService<B> {
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
     ) -> Reply<A> {
-        // `enter` returns a gate for this call, whose requests fail if the group loses the name that the client has used.
+        // `enter` returns a gate for this call only. Its reads and writes fail if the client chose the group by a name that the
+        // group has since lost.
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let change = Some(change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
@@ -110,7 +114,7 @@ impl<B: Backend> AuthService<B> {
     ) -> Result<(GroupId, Option<ResponseHeader>, A), Status> {
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let request = request.into_inner();
-        let read_index = gate.barrier(group, false).await?;
+        let read_index = gate.barrier(group, LINEARIZABLE).await?;
         let result = self.gate.ask(group, move |machine| {
             machine.ask_auth(group, read_index, &credentials, |rules, caller| {
                 query(rules, caller, request)
@@ -157,7 +161,7 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<AuthenticateRequest>,
     ) -> Reply<AuthenticateResponse> {
         let group = self.gate.group(&request)?;
-        let read_index = self.gate.for_call(&request)?.barrier(group, false).await?;
+        let read_index = self.gate.for_call(&request)?.barrier(group, LINEARIZABLE).await?;
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
             // This node does not accept passwords. The error depends on whether the group has authentication enabled.
@@ -331,7 +335,7 @@ mod tests {
         });
         hashed.await.unwrap();
         let tenant = service.gate.tenant(GROUPS[0]);
-        // A lane is a class of work with its own rate limit. A lane in debt makes its next request wait.
+        // A lane is in debt once it has exceeded its rate limit.
         assert!(is_in_debt(&tenant, Lane::Passwords));
         assert!(!is_in_debt(&tenant, Lane::Background));
     }

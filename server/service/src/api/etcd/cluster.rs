@@ -1,9 +1,10 @@
 //! `etcdserverpb.Cluster`: lists and changes the members of a group.
 //!
-//! A node runs either as an etcd member, which serves one group (`mode().member()` is set), or as a host of many groups.
+//! A node either replaces an etcd member and serves one group, or hosts many groups. In the first case, `mode().member()` returns
+//! its etcd settings.
 //!
-//! An *unstarted* member has been added but has never run. It is a learner until it starts. Its node id encodes the role that it
-//! will then get ([`Invitation`]).
+//! As in etcd, a member is added before its process starts. Such an *unstarted* member is stored as a learner. Its node id encodes
+//! whether it becomes a voter once it runs ([`Invitation`]).
 
 mod reach;
 
@@ -30,6 +31,7 @@ use tonic::codegen::http::Uri;
 use tonic::{Request, Response, Status};
 
 use self::reach::GroupSelection;
+use super::LINEARIZABLE;
 use crate::api::Reply;
 use crate::api::admin::AdminService;
 use crate::error::BackendError;
@@ -127,14 +129,15 @@ impl<B: Backend> ClusterService<B> {
             Some(format!("{scheme}://{address}"))
         };
         let members = membership.members.iter();
-        let member = |(&node, member): (&NodeId, &membership::Member)| {
+        let to_etcd_member = |(&node, member): (&NodeId, &membership::Member)| {
             let is_unstarted = is_unstarted(membership, node);
-            // An etcd member has a configured name and URLs. For a host of many groups, both are derived.
+            // An etcd member advertises its configured name and client URLs. A host is named after its id, and its client URL
+            // depends on how the client has selected the group.
             let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
-                (Some(member), _) if node == own_id => {
-                    (member.name.clone(), member.client_urls.clone())
+                (Some(settings), _) if node == own_id => {
+                    (settings.name.clone(), settings.client_urls.clone())
                 }
                 (Some(_), peer) => peer
                     .map(|peer| (peer.name.clone(), peer.client_urls.clone()))
@@ -153,7 +156,7 @@ impl<B: Backend> ClusterService<B> {
                 is_learner: member.role == MemberRole::Learner && !will_vote,
             }
         };
-        members.map(member).collect()
+        members.map(to_etcd_member).collect()
     }
 
     /// Returns the peer URLs that an etcd member advertises, if they include its stored address. Otherwise returns the stored
@@ -248,7 +251,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Fails with etcd's error if the member is a voter or is unstarted. etcd's clients retry until a learner has caught up.
+    /// Refuses to promote a voter or an unstarted member. The errors are etcd's, whose clients retry until a learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
@@ -291,6 +294,7 @@ fn peer_address(url: &str) -> Option<PeerAddress> {
 impl<B: Backend> Cluster for ClusterService<B> {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Reply<MemberAddResponse> {
         let origin = self.origin(&request)?;
+        // `admit` checks the caller's permission, and returns the group that the request selects.
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let address = self.parse_unused_peer_urls(group, &request.peer_ur_ls, None)?;
@@ -356,8 +360,8 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit_without_quorum(&request).await?;
         if request.into_inner().linearizable {
-            // Waits until the read is linearizable. The flag would request a serializable read.
-            self.gate.barrier(group, false).await?;
+            // Wait until this replica has applied all committed entries.
+            self.gate.barrier(group, LINEARIZABLE).await?;
         }
         Ok(Response::new(MemberListResponse {
             header: self.gate.header(group, 0),

@@ -14,6 +14,7 @@ use multiraft_proto::v3electionpb::{
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use super::SERIALIZABLE;
 use super::lease::grant_if_none;
 use super::streamed::{MessageStream, Messages, Sink, produce};
 use super::wait_queue::{QueueEntry, WaitQueue};
@@ -43,12 +44,12 @@ impl<B: Backend> ElectionService<B> {
     ) -> Result<MessageStream<LeaderResponse>, Status> {
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
-        // Waits until the local replica can serve a serializable read.
-        binding.gate.barrier(group, true).await?;
+        // Wait until the local replica can serve reads.
+        binding.gate.barrier(group, SERIALIZABLE).await?;
         let name = request.into_inner().name;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let gate = self.gate.clone();
-        // Reserve memory for three copies of the name: one in the queue, and one in each end of its key range.
+        // Reserve memory for three copies of the name: the queue's prefix, and the start and the end of its key range.
         let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
         let reservation = reservation.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
@@ -137,7 +138,7 @@ async fn observe<B: Backend>(
         revisions.mark_unchanged();
         let (header, first_entry) = queue.first().await?;
         binding.check()?;
-        // Copy the key, because the original shares its buffer with the value.
+        // The key is kept during the wait below. It is copied, because the original would keep the value's buffer alive too.
         let leader_version = first_entry
             .as_ref()
             .map(|kv| queue.copy_key(&kv.key).map(|key| (key, kv.mod_revision)))

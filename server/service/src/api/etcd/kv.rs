@@ -1,13 +1,10 @@
 //! `etcdserverpb.KV`: reads and writes of keys.
 //!
-//! The service reaches a group's log and state through the [`Gate`]. A read takes these steps:
-//! 1. `ticket` waits for the group's rate limit.
-//! 2. `barrier` waits until the replica has applied the entries that the read must see.
-//! 3. `read_on` reads on a blocking thread.
-//! 4. `sign_for` fills in the response header.
+//! The service reaches a group's log and state through the [`Gate`]. A write is proposed to the log. A read waits for the group's
+//! rate limit, then until the replica has applied the entries that it must see (the read barrier), and then reads the local state.
 //!
-//! A response holds a reservation in a memory budget (`Gate::answers`) until the client has read it. `counted` attaches the
-//! reservation to the reply.
+//! Each response reserves its size in a memory budget until the client has received it. Slow clients therefore cannot exhaust the
+//! node's memory.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -23,6 +20,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::streamed::{MessageStream, Messages, Sink, produce};
+use super::{LINEARIZABLE, SERIALIZABLE};
 use crate::admission::Permit;
 use crate::admission::responses::{ResponseReservation, counted};
 use crate::api::Reply;
@@ -48,7 +46,8 @@ impl<B: Backend> KvService<B> {
         Self { gate }
     }
 
-    /// Resolves a call's group and credentials, and returns them with a service that is bound to this call.
+    /// Resolves a call's group and credentials. Also returns a copy of the service for this call, whose reads and writes fail if
+    /// the client chose the group by a name that the group has since lost.
     fn enter<T>(&self, request: &Request<T>) -> Result<(Self, GroupId, Credentials), Status> {
         let (gate, group, credentials) = self.gate.enter(request)?;
         Ok((Self { gate }, group, credentials))
@@ -76,8 +75,8 @@ impl<B: Backend> KvService<B> {
         }
         let (full_response, reservation) = service.read(group, credentials, request).await?;
         Ok(produce(|sink| async move {
-            for part in parts(full_response) {
-                sink.send(streamed(part), reservation.clone()).await;
+            for part in split_into_parts(full_response) {
+                sink.send(stream_message(part), reservation.clone()).await;
             }
             Ok(())
         }))
@@ -92,7 +91,7 @@ impl<B: Backend> KvService<B> {
         check_range(&request).map_err(refused)?;
         let read =
             |is_serializable| self.read_range_once(group, &credentials, &request, is_serializable);
-        local_or_linearizable(request.serializable, read).await
+        with_linearizable_retry(request.serializable, read).await
     }
 
     /// Reads a range part by part, as fast as the client takes the parts.
@@ -113,12 +112,13 @@ impl<B: Backend> KvService<B> {
         }
         loop {
             let bytes = request.encoded_len();
+            // `ticket` waits for the group's rate limit. The permit names the request's queue (lane), and records its cost.
             let mut permit = self
                 .gate
                 .ticket(group, &credentials, Kind::Scan, bytes)
                 .await?;
             // The revision is fixed by now, so a serializable barrier suffices.
-            let read_index = self.barrier(&mut permit, group, true).await?;
+            let read_index = self.wait_to_read(&mut permit, group, SERIALIZABLE).await?;
             let read = self.gate.read_on(
                 permit.lane,
                 group,
@@ -138,14 +138,14 @@ impl<B: Backend> KvService<B> {
             permit.succeed(kvs.iter().map(Message::encoded_len).sum());
             // `rest` is the request for the remaining keys, if there are any.
             let Some(rest) = rest else {
-                sink.send(streamed(RangeResponse { kvs, ..final_part }), reservation)
+                sink.send(stream_message(RangeResponse { kvs, ..final_part }), reservation)
                     .await;
                 return Ok(());
             };
             request = rest;
             if !kvs.is_empty() {
                 sink.send(
-                    streamed(RangeResponse {
+                    stream_message(RangeResponse {
                         kvs,
                         ..RangeResponse::default()
                     }),
@@ -178,7 +178,8 @@ impl<B: Backend> KvService<B> {
                 request.key.len() + request.range_end.len(),
             )
             .await?;
-        let read_index = self.barrier(&mut permit, group, is_serializable).await?;
+        let read_index = self.wait_to_read(&mut permit, group, is_serializable).await?;
+        // `range_now` returns `None` instead of blocking. `answers` is the memory budget for responses.
         let from_memory =
             self.gate
                 .backend()
@@ -200,23 +201,24 @@ impl<B: Backend> KvService<B> {
             );
             Box::pin(read).await?
         };
+        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut response.header);
         permit.succeed(response.encoded_len());
         Ok((response, reservation))
     }
 
-    /// Waits for the read barrier and the rate limit, and returns the log index that the read needs.
-    ///
-    /// A read skips the log and apply stages, so their timestamps equal those of the preceding stages.
-    async fn barrier(
+    /// Waits for the read barrier, and returns the log index that the replica must have applied for the read.
+    async fn wait_to_read(
         &self,
         permit: &mut Permit<'_>,
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
+        // The request's trace has the stages of a write. A read skips `Log` and `Apply`, so they end with the preceding stage.
         permit.stamp(&[Stage::Admission, Stage::Log]);
         let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
+        // A scan waits for the rate limit again, because the cost of earlier scans may have become known only now.
         permit.before_reading().await?;
         Ok(read_index)
     }
@@ -228,7 +230,7 @@ impl<B: Backend> KvService<B> {
         credentials: &Credentials,
         request: command::Request,
     ) -> Reply<A> {
-        // A response that may contain values needs memory, so check for it before the write takes effect.
+        // A response with values can be large. Check the memory budget now, because the write cannot be undone afterwards.
         if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
             self.gate.answers().check_reserve(group)?;
         }
@@ -253,8 +255,8 @@ impl<B: Backend> KvService<B> {
             .gate
             .ticket(group, credentials, Kind::Scan, txn_bytes(request))
             .await?;
-        let read_index = self.barrier(&mut permit, group, is_serializable).await?;
-        // Refuse a transaction that would visit too many keys. `reach` describes the keys that it may visit.
+        let read_index = self.wait_to_read(&mut permit, group, is_serializable).await?;
+        // Refuse a transaction that would visit too many keys. `reach` lists its key ranges, and `work` checks their size.
         if let Some(reach) = self
             .gate
             .backend()
@@ -277,6 +279,7 @@ impl<B: Backend> KvService<B> {
         Ok(response.map(|mut response| {
             self.gate.sign_for(group, &mut response.header);
             permit.succeed(response.encoded_len());
+            // `counted` keeps the memory reserved until the reply is sent.
             counted(response, reservation)
         }))
     }
@@ -284,10 +287,11 @@ impl<B: Backend> KvService<B> {
 
 /// Runs a read as the client requested it. A serializable read of a future revision is repeated as a linearizable read.
 ///
-/// The client may have learnt that revision from another node, so this node must catch up first. Otherwise: 1. a transaction of
-/// etcd's client library reads its first key at one node; 2. it reads the other keys at that revision, from whichever node its
-/// load balancer picks; 3. that node is slightly behind, and the transaction fails permanently.
-async fn local_or_linearizable<T, F: Future<Output = Result<T, Status>>>(
+/// The client may have learnt that revision from another node, so this node must catch up first. Otherwise:
+/// 1. a transaction of etcd's client library reads its first key at one node;
+/// 2. it reads the other keys at that revision, from whichever node its load balancer picks;
+/// 3. that node is slightly behind, and the transaction fails permanently.
+async fn with_linearizable_retry<T, F: Future<Output = Result<T, Status>>>(
     is_serializable: bool,
     read: impl Fn(bool) -> F,
 ) -> Result<T, Status> {
@@ -295,7 +299,7 @@ async fn local_or_linearizable<T, F: Future<Output = Result<T, Status>>>(
         Err(future_revision_error)
             if is_serializable && has_cause(&future_revision_error, &Refusal::FutureRevision) =>
         {
-            read(false).await.map_err(|_| future_revision_error) // for example, without a quorum
+            read(LINEARIZABLE).await.map_err(|_| future_revision_error) // for example, without a quorum
         }
         result => result,
     }
@@ -348,7 +352,7 @@ impl<B: Backend> Kv for KvService<B> {
         // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
         if let Some(consistency) = Consultation::of(&request)
             && let Some(response) =
-                local_or_linearizable(consistency == Consultation::Serializable, read).await?
+                with_linearizable_retry(consistency == Consultation::Serializable, read).await?
         {
             return Ok(response);
         }
@@ -365,14 +369,14 @@ impl<B: Backend> Kv for KvService<B> {
     }
 }
 
-fn streamed(part: RangeResponse) -> RangeStreamResponse {
+fn stream_message(part: RangeResponse) -> RangeStreamResponse {
     RangeStreamResponse {
         range_response: Some(part),
     }
 }
 
 /// Splits a range response into parts. Only the last part has the header, the count and `more`.
-fn parts(mut full_response: RangeResponse) -> impl Iterator<Item = RangeResponse> {
+fn split_into_parts(mut full_response: RangeResponse) -> impl Iterator<Item = RangeResponse> {
     let mut kvs = std::mem::take(&mut full_response.kvs)
         .into_iter()
         .peekable();
@@ -387,10 +391,10 @@ fn parts(mut full_response: RangeResponse) -> impl Iterator<Item = RangeResponse
             bytes += kv.encoded_len();
             part.push(kv);
         }
-        let rest = final_part
+        let other_fields = final_part
             .take_if(|_| kvs.peek().is_none())
             .unwrap_or_default();
-        Some(RangeResponse { kvs: part, ..rest })
+        Some(RangeResponse { kvs: part, ..other_fields })
     })
 }
 

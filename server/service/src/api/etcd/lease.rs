@@ -27,6 +27,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::LINEARIZABLE;
 use crate::admission::Cost;
 use crate::admission::responses::counted;
 use crate::api::Reply;
@@ -91,11 +92,12 @@ impl<B: Backend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Reply<Self::LeaseKeepAliveStream> {
-        // A binding ties the stream to the name by which its client chose the group. It breaks if the group loses that name.
+        // The binding ends the stream if the client chose the group by name, and the group later loses that name.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (group, binding) = (binding.group, Arc::new(binding));
         let caller = Arc::new((binding.gate.clone(), credentials));
         let caller_to_charge = Arc::clone(&caller);
+        // Each keep-alive request counts against the group's rate limit.
         let requests = rate_limited(request.into_inner(), move || {
             let caller_to_charge = Arc::clone(&caller_to_charge);
             async move {
@@ -118,13 +120,13 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let gate = self.gate.clone();
         tokio::spawn(async move {
-            // Reserves memory for a pending renewal.
+            // Reserves memory for a pending renewal in the group's budget.
             let reserve = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
                 () = keep_alive(requests, responses.clone(), reserve, renew) => {}
                 // The name no longer refers to this group.
                 status = binding.broken() => drop(responses.send(Err(status)).await),
-                // The stream must move to another member.
+                // This node can no longer serve the group, so the client must reconnect to another member.
                 status = gate.evicted(group) => drop(responses.send(Err(status)).await),
             }
         });
@@ -137,8 +139,8 @@ impl<B: Backend> Lease for LeaseService<B> {
     ) -> Reply<LeaseTimeToLiveResponse> {
         let (gate, group, credentials) = self.gate.enter(&request)?;
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        // Waits until the read is linearizable. The flag would request a serializable read.
-        let read_index = gate.barrier(group, false).await?;
+        // Wait until this replica has applied all committed entries.
+        let read_index = gate.barrier(group, LINEARIZABLE).await?;
         // Listing the keys needs the permission to read them. The TTL alone needs only a known user.
         let permission = if keys { Need::Lease(id) } else { Need::Known };
         // The result counts against the group's memory budget for responses, until `reservation` is dropped.
@@ -164,7 +166,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             response.granted_ttl = lease.ttl;
             response.keys = lease.keys;
         }
-        // `sign_for` fills in the response header.
+        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut response.header);
         Ok(counted(response, reservation))
     }
@@ -174,7 +176,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<LeaseLeasesRequest>,
     ) -> Reply<LeaseLeasesResponse> {
         let (gate, group, credentials) = self.gate.enter(&request)?;
-        let read_index = gate.barrier(group, false).await?;
+        let read_index = gate.barrier(group, LINEARIZABLE).await?;
         let leases = self.gate.ask(group, move |machine| {
             machine.check(group, &credentials, &Need::Leases)?;
             machine.leases(group, read_index)

@@ -32,13 +32,13 @@ impl<B: Backend> LockService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
-        // A client may select its group by name. The binding remembers that name for as long as the call waits.
+        // A client may select its group by name. The binding remembers that group name for as long as the call waits.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         // A request without a lease gets a new one.
         let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
-        // `guard` ends the wait with an error if the name stops referring to this group.
+        // `guard` ends the wait with an error if the group loses that name.
         let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
         let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))

@@ -27,6 +27,7 @@ use tokio_stream::StreamExt;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
+use super::{LINEARIZABLE, SERIALIZABLE};
 use crate::admission::{Cost, Lane};
 use crate::api::Reply;
 use crate::api::admin::AdminService;
@@ -62,7 +63,8 @@ impl<B: Backend> MaintenanceService<B> {
         }
     }
 
-    async fn replica(&self, group: GroupId) -> Result<GroupStatus, Status> {
+    /// Returns the status of the group's local replica.
+    async fn replica_status(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let found = self.host.status(&[group]).await.pop();
         Ok(found.ok_or(BackendError::UnknownGroup(group))?)
     }
@@ -105,23 +107,23 @@ impl<B: Backend> MaintenanceService<B> {
 
     /// Waits until this replica has applied all acknowledged writes. Without a quorum, the local state is used.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
-        // `barrier` waits until a read may run. Its flag selects a serializable (`true`) or a linearizable (`false`) read.
-        if !self.gate.backend().has_leader(group) || self.gate.barrier(group, false).await.is_err()
+        // `barrier` waits until the replica can serve a read of the given consistency.
+        if !self.gate.backend().has_leader(group) || self.gate.barrier(group, LINEARIZABLE).await.is_err()
         {
-            self.gate.barrier(group, true).await?;
+            self.gate.barrier(group, SERIALIZABLE).await?;
         }
         Ok(())
     }
 
-    /// Returns the hash of the local replica's keys at `revision`, with a complete response header.
+    /// Returns the hash of the local replica's keys at `revision`, with a complete response header. Zero selects the latest one.
     async fn hash_at_revision(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
-        self.gate.barrier(group, true).await?;
+        self.gate.barrier(group, SERIALIZABLE).await?;
         let hash = self
             .gate
             .ask(group, move |machine| machine.hash(group, revision));
         let mut hash = hash.await?;
         let mut header = Some(hash.header);
-        // `sign_for` fills in the response header.
+        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut header);
         hash.header = header.unwrap_or_default();
         Ok(hash)
@@ -188,7 +190,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusResponse> {
         let group = self.gate.admit(&request, Need::Known).await?;
-        let replica = self.replica(group).await?;
+        let replica = self.replica_status(group).await?;
         let alarms = self.alarms(group).await?;
         let alarms = alarms.into_iter().map(alarm_text);
         let size = self.gate.ask(group, move |machine| machine.size(group));
@@ -226,6 +228,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         done.await?;
         // Compact the Raft log too, which may still contain the deleted values.
         self.gate.backend().empty_log(group);
+        // The response reports no revision.
         let header = self.gate.header(group, 0);
         Ok(Response::new(DefragmentResponse { header }))
     }
@@ -256,29 +259,29 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        // The barriers of this gate fail if the group has lost the name by which the request selects it.
+        // If the client chose the group by name, this gate's read barriers fail once the group has lost that name.
         let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
-        // Only an operator may export without a quorum, because the replica may then have missed a change of the access rules.
-        // The user root is the operator of a node that runs as an etcd member. On other nodes, the caller needs the operator role,
-        // and must not use a group's dedicated port (`PortGroup`).
+        // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
+        // On a node that replaces an etcd member, the user `root` is the operator. On other nodes, the caller needs the operator
+        // role, and must not use a port that is dedicated to one group.
         let is_operator = self.gate.mode().is_root_operator()
             || (request.extensions().get::<PortGroup>().is_none()
                 && self
                     .gate
                     .check_role(request.extensions(), Role::Operate)
                     .is_ok());
-        // The log index that the snapshot must include. `copy_point` falls back to the local state if the group has no leader.
+        // The log index that the snapshot must include. For an operator, the local state suffices if the group has no leader.
         let index = if is_operator {
             gate.copy_point(group).await?.index
         } else {
-            gate.barrier(group, false).await?
+            gate.barrier(group, LINEARIZABLE).await?
         };
         self.gate.admit(&request, Need::Root).await?; // check again: a lagging replica may have applied new rules
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
-        // Each part of the snapshot is charged to the token bucket that limits the group's request rate.
+        // Each part of the snapshot counts against the rate limit that the group (tenant) has for background work.
         let tenant = self.gate.tenant(group);
         let rate_limited_parts = self.operations.copy_out(group, index)?.then(move |part| {
             let tenant = Arc::clone(&tenant);
@@ -298,12 +301,12 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let target = u32::try_from(request.into_inner().target_id).ok();
         let target = target.and_then(NodeId::new);
-        let replica = self.replica(group).await?;
+        let replica = self.replica_status(group).await?;
         let transferee = target.filter(|id| replica.membership.configuration().may_lead(*id));
         let transferee = transferee
             .ok_or_else(|| Status::failed_precondition("etcdserver: bad leader transferee"))?;
         let transferring = async {
-            while self.replica(group).await?.leader != Some(transferee) {
+            while self.replica_status(group).await?.leader != Some(transferee) {
                 self.host.transfer_leadership(group, transferee);
                 tokio::time::sleep(TRANSFER_POLL_PERIOD).await;
             }

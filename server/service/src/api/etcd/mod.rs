@@ -12,3 +12,8 @@ pub(crate) mod wait_queue;
 pub mod watch;
 
 pub use crate::methods::ETCD_VERSION;
+
+/// The argument for a read barrier that lets the read see the local state, which may be stale.
+const SERIALIZABLE: bool = true;
+/// The argument for a read barrier that makes the read see all writes that were committed before it.
+const LINEARIZABLE: bool = false;

@@ -1,7 +1,8 @@
-//! Streams of large responses, in which each message counts against the memory budget exactly until it is sent.
+//! Response streams for `RangeStream` and `Observe`, whose messages can be large.
 //!
-//! Tonic's encoder keeps a buffer for its largest message until the stream ends. The router therefore bypasses the generated
-//! servers for these calls, and passes them directly to the services' methods.
+//! Each message reserves its size in the node's memory budget until it is sent. Tonic's encoder would defeat this accounting,
+//! because it keeps a buffer for its largest message until the stream ends. This module therefore encodes the messages itself, and
+//! routes both calls past the generated servers.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};

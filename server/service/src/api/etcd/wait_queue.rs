@@ -1,11 +1,10 @@
-//! The queue of clients that wait for a named lock or election of etcd.
+//! The queue of clients that wait for an etcd lock, or campaign in an etcd election.
 //!
-//! Each client has a key with the name as its prefix, attached to its lease. The client whose key was created first holds the
-//! name. Each other client waits until its predecessor's key is deleted. The keys are ordinary keys, so clients that implement the
-//! lock recipe themselves join the same queue.
+//! A client joins the queue of the lock `NAME` by creating the key `NAME/LEASE_ID`, attached to its lease. The client with the
+//! oldest key holds the lock. Each other client waits until its predecessor's key is deleted. An election works the same way, and
+//! its leader is the holder.
 //!
-//! All reads and proposals go through the [`Gate`], which applies the group's limits. The state machine's methods that end in
-//! `_now` read only memory, and return `None` instead of waiting.
+//! The keys are ordinary keys, so clients that implement etcd's locking protocol themselves join the same queue.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -26,6 +25,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tonic::Status;
 
+use super::LINEARIZABLE;
 use crate::admission::budget::{Reservation, attach_guard};
 use crate::admission::{Cost, PendingCost};
 use crate::error::BackendError;
@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 const LEAVE_ATTEMPTS: usize = 10;
 /// The approximate memory of the task that joins or leaves a queue, which can outlive its client.
 const TASK_BYTES: usize = 4 << 10;
-/// Keys up to this size are not counted against the memory budget. They are small compared with the call that keeps them.
+/// Keys up to this size are not counted against the memory budget. A waiting call needs far more memory anyway.
 const SHORT_KEY_BYTES: usize = 1 << 10;
 
 /// A client's entry in the queue.
@@ -51,23 +51,23 @@ pub(crate) struct QueueEntry {
     pub revision: i64,
 }
 
-/// The queue for one name in a group.
+/// One client's handle to the queue of a lock or an election.
 pub(crate) struct WaitQueue<B: Backend> {
+    /// Runs reads and proposals within the group's rate limits and memory budgets.
     gate: Gate<B>,
     group: GroupId,
-    /// The credentials of the client.
-    from: Credentials,
-    /// The name and a slash. Each entry's key starts with it.
+    credentials: Credentials,
+    /// The name of the lock or election, and a slash. Each entry's key starts with it.
     prefix: Vec<u8>,
 }
 
 impl<B: Backend> WaitQueue<B> {
-    pub fn new(gate: Gate<B>, group: GroupId, from: Credentials, name: &[u8]) -> Self {
+    pub fn new(gate: Gate<B>, group: GroupId, credentials: Credentials, name: &[u8]) -> Self {
         let prefix = [name, b"/"].concat();
         Self {
             gate,
             group,
-            from,
+            credentials,
             prefix,
         }
     }
@@ -75,11 +75,11 @@ impl<B: Backend> WaitQueue<B> {
     /// Creates an entry for `lease`, or finds the lease's existing entry. If `value` is `None`, an existing entry
     /// keeps its value.
     pub async fn join(self, lease: i64, value: Option<Bytes>) -> Result<Waiter<B>, Status> {
-        self.check_reader().await?;
+        self.check_read_permission().await?;
         let sign = if lease < 0 { "-" } else { "" }; // the same key format as etcd's clients
-        let name = format!("{sign}{:x}", lease.unsigned_abs());
-        let key = Bytes::from([&self.prefix, name.as_bytes()].concat());
-        // The task's memory counts against the group's budget.
+        let lease_hex = format!("{sign}{:x}", lease.unsigned_abs());
+        let key = Bytes::from([&self.prefix, lease_hex.as_bytes()].concat());
+        // Reserve the memory of the task below in the group's budget.
         let reservation = self
             .gate
             .tenants()
@@ -93,21 +93,21 @@ impl<B: Backend> WaitQueue<B> {
             ..PutRequest::default()
         };
         let mut entry = QueueEntry { key, revision: 0 };
-        // With revision 0, `entry_exists` tests that the key is absent. The transaction creates the key, or else reads it.
+        // The transaction creates the key if it is absent (create revision 0), and otherwise reads it.
         let txn = command::Request::Txn(TxnRequest {
             failure: single_op(Request::RequestRange(get(&entry.key))),
             ..txn_if(entry_exists(&entry), Request::RequestPut(put))
         });
-        // Wait until an earlier, cancelled call for the same key has left the queue. Otherwise that call would delete the key
-        // that this call has found.
-        let permit = self.gate.lock_queues.take(self.permit_key(&entry)).await;
-        // A proposal cannot be withdrawn. A separate task therefore waits for it, and drops the waiter if the client has gone.
-        // `cancellation.closed()` completes when this call is dropped.
+        // Only one call on this node may join or leave with a given key at a time. Otherwise an earlier, cancelled call could
+        // delete the entry that this call has just found.
+        let permit = self.gate.lock_queues.take(self.permit_id(&entry)).await;
+        // A proposal cannot be withdrawn, so it runs in a task that outlives a cancelled call. The task's `Waiter` is then dropped,
+        // which leaves the queue. `cancellation.closed()` completes when this call is dropped.
         let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
             let mut response: TxnResponse = self
                 .gate
-                .propose_unless(cancellation.closed(), self.group, &self.from, txn)
+                .propose_unless(cancellation.closed(), self.group, &self.credentials, txn)
                 .await?;
             let existing = match response.responses.pop().and_then(|op| op.response) {
                 Some(response_op::Response::ResponseRange(mut range)) => range.kvs.pop(),
@@ -138,11 +138,11 @@ impl<B: Backend> WaitQueue<B> {
         Ok(waiter)
     }
 
-    /// Returns the key of the permit that serializes the joining and leaving of one entry on this node.
-    fn permit_key(&self, entry: &QueueEntry) -> (GroupId, u64) {
+    /// Returns the id under which calls take the permit to join or leave with this entry.
+    fn permit_id(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        // An anonymous call is refused only after it has its permit, so it gets a separate key and cannot block a user's call.
-        let is_anonymous = matches!(self.from, Credentials::None);
+        // An anonymous call is refused only after it has its permit. It gets a separate id, so that it cannot block a user's call.
+        let is_anonymous = matches!(self.credentials, Credentials::None);
         (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
 
@@ -162,16 +162,16 @@ impl<B: Backend> WaitQueue<B> {
     ///
     /// The joining transaction itself refuses a client without write permission, and an anonymous client if
     /// authentication is enabled.
-    async fn check_reader(&self) -> Result<(), Status> {
-        if matches!(self.from, Credentials::None) {
+    async fn check_read_permission(&self) -> Result<(), Status> {
+        if matches!(self.credentials, Credentials::None) {
             return Ok(());
         }
-        let RangeRequest { key, range_end, .. } = self.first_entry_request(SortOrder::Ascend);
+        let RangeRequest { key, range_end, .. } = self.one_entry_request(SortOrder::Ascend);
         let need = Need::Read { key, range_end };
-        self.gate.check(self.group, &self.from, need).await
+        self.gate.check(self.group, &self.credentials, need).await
     }
 
-    /// Waits until the name has a holder other than `holder`, or until that holder changes its value.
+    /// Waits until the holder changes, or changes its value.
     ///
     /// `holder` is the current holder's key and modification revision, or `None` if the queue is empty.
     pub async fn wait_for_change(
@@ -182,21 +182,23 @@ impl<B: Backend> WaitQueue<B> {
         let Some((key, holder_revision)) = holder else {
             let any_entry = RangeRequest {
                 count_only: true,
-                ..self.first_entry_request(SortOrder::None)
+                ..self.one_entry_request(SortOrder::None)
             };
-            // `range_now` gives up on a range with many deleted keys. In that case any change in the group ends the wait.
+            // `range_now` reads only memory. It returns `None` if it would block or visit many keys, such as deleted ones. In that
+            // case any change in the group ends the wait.
             let revisions_at_start = revisions.clone();
-            let is_free = |machine: &KvMachine| {
+            let is_queue_empty = |machine: &KvMachine| {
                 let from_memory =
-                    machine.range_now(self.group, Index::ZERO, &self.from, &any_entry);
+                    machine.range_now(self.group, Index::ZERO, &self.credentials, &any_entry);
                 Some(match from_memory {
                     Some(found) => found.is_ok_and(|found| found.count == 0),
                     None => matches!(revisions_at_start.has_changed(), Ok(false)),
                 })
             };
-            return self.wait_while(revisions, is_free).await;
+            return self.wait_while(revisions, is_queue_empty).await;
         };
         let is_holder_unchanged = |machine: &KvMachine| {
+            // `key_now` returns the key's create and modification revisions, or `None` if it would block.
             let (_, modified) = machine.key_now(self.group, &key)?;
             Some(modified == holder_revision)
         };
@@ -214,11 +216,11 @@ impl<B: Backend> WaitQueue<B> {
         let backend = self.gate.backend();
         let (tenant, mut pending_cost) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
-            // Each wake-up counts against the group's rate limit.
+            // Each wake-up counts against the rate limit of the group (tenant).
             pending_cost.add(&tenant, Cost::of_waking(1)).await;
             match condition(backend.machine()) {
                 Some(true) => {
-                    // Check again after `LOOK_PERIOD`, even without a notification.
+                    // The timeout makes the loop check again even without a notification.
                     let changed = tokio::time::timeout(LOOK_PERIOD, revisions.changed()).await;
                     changed.unwrap_or(Ok(())).map_err(group_removed)?;
                 }
@@ -228,10 +230,10 @@ impl<B: Backend> WaitQueue<B> {
         }
     }
 
-    /// Returns the first entry's key and value, which belong to the holder of the name.
+    /// Returns the response header and the holder's entry, which is the oldest in the queue.
     pub async fn first(&self) -> Result<(ResponseHeader, Option<KeyValue>), Status> {
         let found = self
-            .read(self.first_entry_request(SortOrder::Ascend))
+            .read(self.one_entry_request(SortOrder::Ascend))
             .await?;
         Ok((
             found.header.unwrap_or_default(),
@@ -262,8 +264,10 @@ impl<B: Backend> WaitQueue<B> {
         Ok(self.txn(entry_exists(entry), delete(entry)).await?.header)
     }
 
-    /// Deletes an entry, but only while it has a predecessor. Otherwise: 1. a client cancels its call; 2. it retries with the
-    /// same lease, and gets the lock; 3. the first call deletes the entry, and another client gets the lock too.
+    /// Deletes an entry, but only while it has a predecessor. Otherwise:
+    /// 1. a client cancels its call;
+    /// 2. it retries with the same lease, and gets the lock;
+    /// 3. the first call deletes the entry, and another client gets the lock too.
     async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
         while let Some(ahead) = self.predecessor(entry).await? {
             let delete_own_entry = Request::RequestTxn(txn_if(entry_exists(entry), delete(entry)));
@@ -283,7 +287,7 @@ impl<B: Backend> WaitQueue<B> {
         let earlier_entries = RangeRequest {
             max_create_revision: entry.revision - 1,
             keys_only: true,
-            ..self.first_entry_request(SortOrder::Descend)
+            ..self.one_entry_request(SortOrder::Descend)
         };
         let Some(found) = self.read(earlier_entries).await?.kvs.pop() else {
             return Ok(None);
@@ -294,8 +298,8 @@ impl<B: Backend> WaitQueue<B> {
         }))
     }
 
-    /// Returns a request for the first entry of the queue, in the given order of creation.
-    fn first_entry_request(&self, order: SortOrder) -> RangeRequest {
+    /// Returns a request for one entry of the queue: the oldest with `Ascend`, or the newest with `Descend`.
+    fn one_entry_request(&self, order: SortOrder) -> RangeRequest {
         let mut end = self.prefix.clone();
         if let Some(last) = end.last_mut() {
             *last += 1; // the byte after the final slash
@@ -313,22 +317,22 @@ impl<B: Backend> WaitQueue<B> {
     /// Runs a linearizable read.
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let group = self.group;
-        // `barrier` waits for a read index. `false` means that the read is not merely serializable.
-        let read_index = self.gate.barrier(group, false).await?;
+        // Wait until this replica has applied all committed entries.
+        let read_index = self.gate.barrier(group, LINEARIZABLE).await?;
         let read =
             self.gate
-                .read_counted(group, &self.from, move |machine, from, should_continue| {
-                    machine.range_while(group, read_index, from, &request, should_continue)
+                .read_counted(group, &self.credentials, move |machine, credentials, should_continue| {
+                    machine.range_while(group, read_index, credentials, &request, should_continue)
                 });
         let (mut response, _) = read.await?;
-        // This fills in the header's cluster and member ids.
+        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut response.header);
         Ok(response)
     }
 
     async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
         let txn = command::Request::Txn(txn_if(compare, then));
-        self.gate.propose(self.group, &self.from, txn).await
+        self.gate.propose(self.group, &self.credentials, txn).await
     }
 }
 
@@ -376,12 +380,12 @@ fn entry_exists(entry: &QueueEntry) -> Compare {
 pub(crate) struct Waiter<B: Backend> {
     queue: Arc<WaitQueue<B>>,
     entry: QueueEntry,
-    /// Whether the client has got the name. Its entry then stays.
+    /// Whether the client has become the holder. Its entry then stays.
     is_granted: bool,
     /// The memory for the task that joins or leaves.
     reservation: Arc<Reservation<GroupId>>,
-    /// The permit for this key (see `WaitQueue::permit_key`). It is held while the call joins, so that a call that is cancelled
-    /// meanwhile leaves the queue before another call can use the key.
+    /// The permit to join or leave with this entry. A call that is cancelled while it joins still has it, and so leaves the queue
+    /// before another call can use the key.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -392,7 +396,7 @@ impl<B: Backend> Waiter<B> {
     /// because the group may change constantly, and hundreds of clients may wait.
     pub async fn wait(mut self) -> Result<(QueueEntry, Option<ResponseHeader>), Status> {
         let (queue, entry) = (&self.queue, &self.entry);
-        // This channel reports each new revision of the group.
+        // Subscribe to the group's new revisions.
         let mut revisions = queue.gate.backend().machine().news(queue.group);
         loop {
             revisions.mark_unchanged();
@@ -425,7 +429,7 @@ impl<B: Backend> Drop for Waiter<B> {
         }
         let (queue, reservation) = (Arc::clone(&self.queue), Arc::clone(&self.reservation));
         let entry = self.entry.clone();
-        let id = queue.permit_key(&entry);
+        let id = queue.permit_id(&entry);
         let permit = self
             .permit
             .take()
@@ -450,7 +454,7 @@ impl<B: Backend> Drop for Waiter<B> {
                     Err(_) => break,
                 }
             }
-            tracing::debug!(group = %queue.group, "a place in line stays until its lease ends");
+            tracing::debug!(group = %queue.group, "could not leave a wait queue: the entry stays until its lease ends");
         });
     }
 }

@@ -4,16 +4,16 @@
 //! client ── create, cancel, progress ─▶ session ── waits for a key range ─▶ dispatcher ◀── changed keys ── state machine
 //!        ◀── events ───────────────────────┘ ◀── revision of the first match ──┘
 //! ```
-//! A stream is a session with any number of watchers, and each watcher is a position in the group's history. The group's
-//! [`dispatcher`] wakes a session when one of its watchers has a match. The session then reads the history from there, from
-//! memory or from the store. A client that does not read blocks only its own session ([`backlog`]). It loses no events,
-//! because they stay in the history until they are compacted.
+//! A session serves one gRPC stream, which can have many watchers. Each watcher has a key range and a position in the group's
+//! history. The group's [`dispatcher`] wakes a session when a key in one of its ranges changes. The session then reads the events
+//! from the history, and sends them.
 //!
-//! Two further rules apply to the reading of the history:
-//! - A group's watchers that start in the past share one scan of the store. The scan alternates between the watcher that is
-//!   least behind and the one that is most behind. A client that has missed only a few events thus does not wait for a long scan.
-//! - A stream sends no event beyond the last revision that the dispatcher has processed. All watchers of a stream thus reach one
-//!   common revision, which a progress notification can report.
+//! - A slow client blocks only its own session ([`backlog`]). It loses no events, because they stay in the history until they are
+//!   compacted.
+//! - Watchers that start at a past revision share one scan of the store for each group. The scan alternates between the watcher
+//!   that is least behind and the one that is most behind, so a client that has missed few events does not wait long.
+//! - A session sends no event beyond the last revision that the dispatcher has processed. All its watchers thus reach one common
+//!   revision, which a progress notification can report.
 
 mod backlog;
 mod dispatcher;
@@ -43,6 +43,7 @@ use tonic::server::NamedService;
 use tonic::{Request, Status, Streaming};
 
 use self::dispatcher::Dispatchers;
+use super::SERIALIZABLE;
 use crate::error::{BackendError, has_cause};
 use crate::groups::backend::Backend;
 use crate::groups::binding::Binding;
@@ -84,15 +85,15 @@ impl<B: Backend> WatchService<B> {
         self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<http::Response<Body>, Status> {
-        // The binding ties the stream to the name by which its client chose the group.
+        // The binding ends the stream if the client chose the group by name, and the group later loses that name.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
-        // Wait until the replica can serve a serializable read. Give up after one election without a leader, or if the client
-        // should move to another member (`evicted`).
+        // Wait until the replica can serve reads. Give up if one election passes without a leader (the barrier returns `None`), or
+        // if this node can no longer serve the group (`evicted`).
         let readiness = tokio::select! {
             biased;
-            readiness = binding.gate.barrier_if_led(group, true) => readiness,
+            readiness = binding.gate.barrier_if_led(group, SERIALIZABLE) => readiness,
             status = binding.gate.evicted(group) => Err(status),
         };
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
