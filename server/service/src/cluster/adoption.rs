@@ -1,10 +1,12 @@
-//! Creates the cluster's directory, and adds running nodes to it.
+//! Creates the directory, the Raft group that lists the cluster's nodes and groups, and adds running nodes to it.
 //!
-//! The *directory* is the Raft group that holds a record of each node and each group. `cluster init` creates ("founds") it.
+//! A node is enrolled when the directory has recorded its id and its incarnation, the random id of its disk. From then on, the
+//! node refuses peers that are not enrolled.
 //!
-//! A node is *enrolled* when the directory has recorded its id and its *incarnation*, the random id of its data directory. An
-//! *adoption* enrols nodes that already run groups. An enrolled node refuses peers that are not enrolled, so an adoption finds all
-//! nodes that share groups, and enrols them together.
+//! Nodes that already share groups must therefore be enrolled together. That procedure is called adoption:
+//! 1. One node asks the others to describe their groups, and so discovers all members of those groups.
+//! 2. Each of these requests also claims its recipient for a few seconds, so that no concurrent adoption can enrol it.
+//! 3. If the descriptions show no obstacle, the directory records all the nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,16 +20,19 @@ use multiraft_proto::cluster::{
     AdoptRequest, AdoptResponse, ClusterRecord, DescribeRequest, Description, InitRequest,
     NodeRecord, Records,
 };
+use multiraft_server_cluster::founding::found as initial_records;
 use multiraft_server_cluster::internal::recovery::refused;
-use multiraft_server_cluster::{address, adoption, founding};
+use multiraft_server_cluster::{address, adoption};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::{Agent, dialable};
 use crate::config::NO_GROUP;
 
-/// How long a claim lasts. An adoption or a recovery claims a node, so that no concurrent one can use that node.
+/// How long a node that one adoption or recovery has claimed refuses the claims of others.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
+/// The claim id of a request that does not claim its recipient.
+pub(super) const NO_CLAIM: u64 = 0;
 /// How long an adoption waits for the leaders of the adopted groups to report them.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,7 +53,8 @@ pub(super) fn with_missing_addresses(mut node: NodeRecord, raft: &PeerAddress) -
 impl Agent {
     /// Makes this node's incarnation permanent, before the directory records it.
     ///
-    /// A log without any write draws a new incarnation at each start, since it may have lost its files. One dummy write ends that.
+    /// A log that was never written gets a new incarnation at each start, because it may have lost its files. One dummy write
+    /// prevents that.
     pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
         let empty_write = GroupWrite {
@@ -65,7 +71,7 @@ impl Agent {
         written.map_err(|error| Status::unavailable(format!("node {}: {error}", self.id())))
     }
 
-    /// Enrols this node, given records that list it. The records are stored before they take effect.
+    /// Enrols this node. `records` must list it. They are stored before they take effect.
     ///
     /// The caller must hold the `enrolling` lock.
     pub(super) async fn enrol(&self, records: Records) -> Result<(), Status> {
@@ -80,14 +86,15 @@ impl Agent {
             ));
         }
         if self.records().read().contradicts(&records) {
-            self.log_two_histories();
+            self.log_divergent_histories();
             return Err(super::divergent_histories_error());
         }
         let new_cluster = records.cluster.unwrap_or_default();
-        let is_recovery = |own: ClusterRecord| {
+        // A recovery of the directory raises its generation, and enrols the nodes again.
+        let is_newer_generation = |own: ClusterRecord| {
             own.directory_id == new_cluster.directory_id && own.generation < new_cluster.generation
         };
-        if self.records().cluster().is_none_or(is_recovery) {
+        if self.records().cluster().is_none_or(is_newer_generation) {
             let saved = Arc::clone(self.records()).save(Some(records.clone())).await;
             saved.map_err(|error| {
                 Status::unavailable(format!("the enrolment cannot be stored: {error}"))
@@ -98,9 +105,10 @@ impl Agent {
         Ok(())
     }
 
-    /// Describes this node and its groups for an adoption, or its records for a recovery.
+    /// Describes this node to a peer. An adoption gets the node's groups. A recovery of the directory sets `wants_records`, and
+    /// gets the node's copy of the records instead.
     ///
-    /// A nonzero `request.claim` also claims the node. That fails while another claim lasts.
+    /// The request also claims the node, unless it has [`NO_CLAIM`]. It fails if another claim has not expired yet.
     pub(super) async fn description(
         &self,
         request: DescribeRequest,
@@ -110,15 +118,16 @@ impl Agent {
             hears_leader: self.records().current_leader().is_some(),
             ..Description::default()
         };
-        if self.node.gate.mode().member().is_some() {
+        let is_etcd_member = self.node.gate.mode().member().is_some();
+        if is_etcd_member {
             return Err(refused(
                 "a node that stands in for an etcd member cannot be enrolled",
             ));
         }
         let mut last_claim = self.enrolling.lock().await;
-        // A directory id of 0 means that the node is not enrolled. Only a recovery (`wants_records`) claims an enrolled node.
+        // The directory id is 0 if the node is not enrolled. Only a recovery claims an enrolled node.
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
-        if request.claim != 0 && (description.directory_id == 0 || request.wants_records) {
+        if request.claim != NO_CLAIM && (description.directory_id == 0 || request.wants_records) {
             if last_claim
                 .is_some_and(|(other, at)| other != request.claim && at.elapsed() < CLAIM_TIME)
             {
@@ -132,14 +141,12 @@ impl Agent {
         }
         drop(last_claim);
         if request.wants_records {
-            // The changes since revision 0 are all records.
-            description.records = Some(self.records().read().since(0));
+            description.records = Some(self.all_records());
             return Ok(description);
         }
         for replica in self.node.host.status(&[]).await {
             let membership = &replica.membership;
-            // A sighting is the description of a replica that the directory receives.
-            let mut group_description = self.sighting(replica.group, membership);
+            let mut group_description = self.describe_replica(replica.group, membership);
             group_description.incarnations = (membership.incarnations.iter())
                 .map(|(node, incarnation)| (node.get(), *incarnation))
                 .collect();
@@ -178,8 +185,10 @@ impl Agent {
         Ok(description)
     }
 
-    /// Describes the nodes in `pending`, those at the request's addresses, and all nodes that share groups with them, transitively.
-    /// The search does not continue through enrolled nodes.
+    /// Discovers the nodes to adopt, and returns their descriptions. Each is claimed, unless this is a dry run.
+    ///
+    /// The search starts at the nodes in `pending` and at the request's addresses. It continues with the other members of each
+    /// node's groups, unless that node is enrolled already.
     pub(super) async fn find_nodes(
         &self,
         mut pending: Vec<(NodeId, PeerAddress)>,
@@ -199,9 +208,9 @@ impl Agent {
         }
         let describe = DescribeRequest {
             wants_records: false,
-            claim: if request.is_dry_run { 0 } else { claim },
+            claim: if request.is_dry_run { NO_CLAIM } else { claim },
         };
-        let (mut found, mut visited) = (Vec::new(), BTreeSet::new());
+        let (mut descriptions, mut visited) = (Vec::new(), BTreeSet::new());
         while !pending.is_empty() {
             let peers = pending.drain(..).filter(|(node, _)| visited.insert(*node));
             let requests: Vec<_> = peers
@@ -214,24 +223,24 @@ impl Agent {
                 let members =
                     members.filter_map(|(node, text)| Some((NodeId::new(*node)?, address(text)?)));
                 pending.extend(members.filter(|_| description.directory_id == 0));
-                found.push(description);
+                descriptions.push(description);
             }
         }
-        Ok(found)
+        Ok(descriptions)
     }
 
-    /// Whether an address that has responded with this node's id may belong to this node. Only the ports are compared.
+    /// Whether `other` may be this node's own Raft address. Only the ports are compared.
     pub(super) fn is_own_address(&self, other: &PeerAddress) -> bool {
         address(&self.node.about.raft_address).is_some_and(|own| own.port == other.port)
     }
 
-    /// Checks whether the nodes can be adopted. Fails on an obstacle, unless this is a dry run.
-    pub(super) fn examine(
+    /// Checks whether the nodes can be adopted. A dry run returns the obstacles in its response, and any other run fails on them.
+    pub(super) fn check_adoptable(
         &self,
-        found: &[Description],
+        descriptions: &[Description],
         is_dry_run: bool,
     ) -> Result<AdoptResponse, Status> {
-        let adoption = adoption::examine(&self.records().read(), found);
+        let adoption = adoption::examine(&self.records().read(), descriptions);
         if is_dry_run || adoption.obstacles.is_empty() {
             return Ok(adoption);
         }
@@ -239,42 +248,42 @@ impl Agent {
     }
 
     /// Waits briefly until the directory has a record of each adopted group. A group without a leader gets its record later.
-    pub(super) async fn await_records(&self, found: &[Description]) {
+    pub(super) async fn await_group_records(&self, descriptions: &[Description]) {
         let has_all = || {
             let catalog = self.records().read();
-            let mut groups = found.iter().flat_map(|node| &node.groups);
+            let mut groups = descriptions.iter().flat_map(|node| &node.groups);
             groups.all(|group| catalog.group(group.group_id).is_some())
         };
-        drop(timeout(REGISTRATION_TIMEOUT, self.until(has_all)).await);
+        drop(timeout(REGISTRATION_TIMEOUT, self.wait_until(has_all)).await);
     }
 
-    /// Creates the directory on this node. If the node is enrolled already, only the adoption is run.
+    /// Runs `cluster init`: creates the directory on this node, unless the node is enrolled already, and then runs an adoption.
     pub async fn init(&self, request: InitRequest) -> Result<AdoptResponse, Status> {
         let mut adopt = AdoptRequest {
             raft_addresses: request.raft_addresses.clone(),
             is_dry_run: request.is_dry_run,
         };
         if self.is_enrolled() {
+            // An `Order` is a request to the directory's leader.
             let outcome = self.submit(Order::Adopt(adopt)).await?;
             return Ok(outcome.adoption.unwrap_or_default());
         }
-        // The nodes of `--join` are examined too, so that this node creates no second directory beside theirs.
+        // The nodes in `--join` are checked too. If they have a directory, this node must not create a second one.
         let join = self.node.gate.settings().join.iter();
         adopt.raft_addresses.extend(join.map(ToString::to_string));
         let own = (self.node.about.node, self.own_address(&request.host)?);
-        let found = self
-            .find_nodes(vec![own], &adopt, self.node.about.incarnation)
-            .await?;
-        let adoption = self.examine(&found, request.is_dry_run)?;
-        // This builds the directory's first records, with a random directory id.
-        let records = founding::found(rand::random(), &request, self.id(), adoption.nodes.clone())?;
+        let claim = self.node.about.incarnation;
+        let descriptions = self.find_nodes(vec![own], &adopt, claim).await?;
+        let adoption = self.check_adoptable(&descriptions, request.is_dry_run)?;
+        let directory_id = rand::random();
+        let records = initial_records(directory_id, &request, self.id(), adoption.nodes.clone())?;
         if request.is_dry_run {
             return Ok(adoption);
         }
-        self.enrol_as_founder(records).await?;
-        // The leader notifies the adopted nodes. The request returns when they have reported to it.
+        self.enrol_in_new_directory(records).await?;
+        // The new leader sends the records to the adopted nodes. This empty adoption returns when they have reported to it.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
-        self.await_records(&found).await;
+        self.await_group_records(&descriptions).await;
         Ok(adoption)
     }
 
@@ -282,12 +291,13 @@ impl Agent {
     pub async fn found_alone(&self, request: &InitRequest) -> Result<(), Status> {
         self.persist_incarnation().await?;
         let own = with_missing_addresses(self.own_record(), &self.own_address(&request.host)?);
-        let records = founding::found(rand::random(), request, self.id(), vec![own])?;
-        self.enrol_as_founder(records).await
+        let directory_id = rand::random();
+        let records = initial_records(directory_id, request, self.id(), vec![own])?;
+        self.enrol_in_new_directory(records).await
     }
 
     /// Enrols this node in the directory that it creates, unless it is enrolled already.
-    async fn enrol_as_founder(&self, records: Records) -> Result<(), Status> {
+    async fn enrol_in_new_directory(&self, records: Records) -> Result<(), Status> {
         let _enrolling = self.enrolling.lock().await;
         if self.is_enrolled() {
             return Ok(());
@@ -295,8 +305,8 @@ impl Agent {
         self.enrol(records).await
     }
 
-    /// Returns this node's Raft address: the advertised one, else the one in its groups' memberships, else one on `host`, which
-    /// is the host that the client has dialled.
+    /// Returns this node's Raft address. The sources are, in order of preference: the advertised address, the memberships of the
+    /// node's groups, and `host`, which is the host name that the client has dialled.
     pub(super) fn own_address(&self, host: &str) -> Result<PeerAddress, Status> {
         let (about, events) = (&self.node.about, &self.node.events);
         let from_memberships = || {

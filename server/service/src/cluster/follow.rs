@@ -28,21 +28,29 @@ const MIN_REPORTED_SIZE_CHANGE: u64 = 64 << 10;
 
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
-    pub(super) fn publish(&self, group: GroupId, update: GroupUpdate) {
-        // The outbox is a pair: the queued updates, and the signal that wakes `send_updates`.
-        self.outbox.0.lock().insert(group, update);
-        self.outbox.1.notify_one();
+    pub(super) fn queue_update(&self, group: GroupId, update: GroupUpdate) {
+        self.outbox.lock().insert(group, update);
+        self.update_queued.notify_one();
     }
 
-    /// Builds this node's report. The leader responds to an urgent report at once, and holds any other until the records change.
-    pub(super) async fn report(&self, is_urgent: bool) -> ReportRequest {
+    /// Builds a report to which the leader responds at once.
+    pub(super) async fn urgent_report(&self) -> ReportRequest {
+        self.build_report(true).await
+    }
+
+    /// Builds a report to which the leader responds when the records change, or after a second.
+    async fn long_poll_report(&self) -> ReportRequest {
+        self.build_report(false).await
+    }
+
+    async fn build_report(&self, is_urgent: bool) -> ReportRequest {
         let (capacity_bytes, free_bytes) = self.node.disk_space().await.unwrap_or_default();
         let mut node = self.own_record();
         // A wildcard address is reported as empty, because no other machine can dial it.
         node.api_address = super::dialable(&node.api_address);
         let report = ReportRequest {
             node: Some(node),
-            // This record tells the leader which version of the records the local copy has.
+            // The cluster's record tells the leader which version of the records this node has.
             copy: self.records().cluster(),
             capacity_bytes,
             used_bytes: capacity_bytes.saturating_sub(free_bytes),
@@ -50,7 +58,7 @@ impl Agent {
             is_urgent,
             ..ReportRequest::default()
         };
-        // The condition is the node's health, such as a full disk. The directory uses it to place replicas.
+        // The directory needs the node's health, such as a full disk, to place replicas.
         let condition = self.node.gate.backend().verdicts().condition_as_member();
         follow::with_condition(report, condition.into())
     }
@@ -72,14 +80,14 @@ impl Agent {
         if let Some(records) = response.records.take() {
             self.apply_records(records);
         }
-        // The peer's records and the local ones may have diverged. That conflict is logged.
+        // The response names the version of the peer's records, which shows whether the two histories have diverged.
         if response
             .copy
             .is_some_and(|copy| self.records().read().contradicts_copy(&copy))
         {
-            self.log_two_histories();
+            self.log_divergent_histories();
         }
-        // A `Contact` records a successful report to the leader. Any other response is marked with term 0.
+        // `Contact::of` returns a value only for a successful report to the leader.
         let contact = Contact::of(peer, &response, &self.records().read(), sent_at);
         match contact {
             Some(contact) => self.records().record_contact(contact),
@@ -99,7 +107,7 @@ impl Agent {
         let query = async |peer: NodeId| {
             (
                 peer,
-                self.exchange_report(peer, self.report(true).await).await,
+                self.exchange_report(peer, self.urgent_report().await).await,
             )
         };
         let peers = queried.iter().copied();
@@ -124,8 +132,8 @@ impl Agent {
 
     /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
     ///
-    /// Only the groups in which both nodes are voters are transferred. As the leader of such a group, this node could neither
-    /// replicate to `directory_leader` nor ask the directory to replace that voter.
+    /// Only the groups in which `peer` and `directory_leader` are both voters are transferred. While this node leads such a group,
+    /// it can neither replicate to `directory_leader` nor ask the directory to replace that voter.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self
@@ -136,7 +144,9 @@ impl Agent {
             return;
         }
         for group in events.led() {
-            let voters = events.replica(group).map(|it| it.0.configuration().voters);
+            let voters = events
+                .replica(group)
+                .map(|(membership, _)| membership.configuration().voters);
             if voters.is_some_and(|it| it.contains(&peer) && it.contains(&directory_leader)) {
                 self.node.host.transfer_leadership(group, peer);
             }
@@ -144,10 +154,10 @@ impl Agent {
     }
 
     /// Keeps the local copy of the records current by long polling.
-    /// The leader holds each report for up to a second, so the reports also show that this node is up.
-    pub(super) async fn follow(self: Arc<Self>) {
+    /// The leader delays each response for up to a second. The steady sequence of reports also tells it that this node is up.
+    pub(super) async fn keep_records_current(self: Arc<Self>) {
         let mut pause = SEARCH_PAUSES[0];
-        // A peer that hangs must not hide a leader that is elected meanwhile, so searches overlap.
+        // Searches overlap, so that a search that waits for a hung peer does not delay the discovery of a new leader.
         let mut searches = FuturesUnordered::new();
         loop {
             searches.push(self.search());
@@ -167,7 +177,7 @@ impl Agent {
             pause = SEARCH_PAUSES[0];
             let is_from_leader = |response: ReportResponse| response.term != 0;
             while self
-                .exchange_report(leader, self.report(false).await)
+                .exchange_report(leader, self.long_poll_report().await)
                 .await
                 .is_some_and(is_from_leader)
             {}
@@ -176,15 +186,15 @@ impl Agent {
 
     /// Sends the queued updates to the directory's leader.
     ///
-    /// Once in each `UNFIT_REPORT_PERIOD`, the report also lists the voters that make no progress ("unfit"), and the sizes of the
-    /// groups that this node leads.
+    /// Once in each `UNFIT_REPORT_PERIOD`, the report also lists the sizes of the groups that this node leads, and their unfit
+    /// voters. A voter is unfit if it has no usable state, makes no progress, or is unreachable.
     pub(super) async fn send_updates(self: Arc<Self>) {
         let (mut reported_sizes, mut reported_to, mut next_periodic_at) =
             (HashMap::new(), None, Instant::now());
         loop {
-            drop(tokio::time::timeout_at(next_periodic_at, self.outbox.1.notified()).await);
+            drop(tokio::time::timeout_at(next_periodic_at, self.update_queued.notified()).await);
             sleep(MIN_REPORT_INTERVAL).await;
-            let groups = std::mem::take(&mut *self.outbox.0.lock());
+            let groups = std::mem::take(&mut *self.outbox.lock());
             let is_periodic = next_periodic_at <= Instant::now();
             if is_periodic {
                 next_periodic_at = Instant::now() + follow::UNFIT_REPORT_PERIOD;
@@ -193,7 +203,7 @@ impl Agent {
                 continue;
             };
             // A quorum recovery of the directory may have lost this node's record, and the leader then ignores its reports. The
-            // node therefore registers ("enrols") again. `with_missing_addresses` fills in the addresses that it does not advertise.
+            // node therefore registers again.
             if is_periodic
                 && self.records().read().node(self.id()).is_none()
                 && let Ok(address) = self.own_address("")
@@ -211,9 +221,8 @@ impl Agent {
                 reported_sizes.clear();
             }
             let (group_bytes, unfit) = if is_periodic {
-                // The steward is a view of the current records and the local replicas.
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
-                let unfit = self.decide(|steward| steward.unfit_voters());
+                let unfit = self.with_steward(|steward| steward.unfit_voters());
                 (self.changed_sizes(&reported_sizes), unfit)
             } else {
                 (HashMap::new(), Vec::new())
@@ -224,7 +233,7 @@ impl Agent {
             let report = ReportRequest {
                 group_bytes: group_bytes.clone(),
                 unfit,
-                ..follow::with_updates(self.report(true).await, groups)
+                ..follow::with_updates(self.urgent_report().await, groups)
             };
             if self.exchange_report(leader, report).await.is_some() {
                 reported_sizes.extend(group_bytes);

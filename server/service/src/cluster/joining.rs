@@ -1,9 +1,10 @@
-//! Enrols a node that was started with `--join`. Both the joining node's side and the responding node's side are here.
+//! Enrols a node that was started with `--join`. This file has both the requests of that node and the responses to them.
 //!
 //! The directory is the Raft group that records all nodes and groups. To enrol, a node sends its id and its incarnation (the
 //! identity of its disk) to the nodes in `--join`. The directory then binds that id to that incarnation permanently.
 //!
-//! A new disk therefore needs a new id. A machine can have a fixed number, its seat, and ask for an unused id under that number.
+//! A machine that gets a new disk therefore needs a new node id. To automate that, the operator can give the machine a fixed
+//! number, called its seat. The machine then asks the cluster for an unused id that belongs to its seat.
 
 use std::net::UdpSocket;
 use std::time::Duration;
@@ -75,7 +76,7 @@ async fn ask(
                     (Code::InvalidArgument, error.to_string())
                 }
                 // This refusal is not permanent, because a node that has lost power counts as connected for some seconds.
-                // An address with this node's port is exempt, because the node may have connected to itself.
+                // An address with this node's own port is not treated as a duplicate, because the node may have dialled itself.
                 Error::Duplicate(node) if address.port != transport_config.port => (
                     Code::Aborted,
                     format!(
@@ -135,8 +136,8 @@ impl Agent {
         !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
     }
 
-    /// Makes one attempt to enrol. A node that has groups asks to be adopted, which enrols it together with the other members of
-    /// those groups.
+    /// Makes one attempt to enrol. A node that already has groups requests an adoption instead, which enrols it together with the
+    /// other members of those groups.
     pub async fn try_to_join(&self) -> Result<(), Status> {
         let (config, addresses) = (
             self.node.transport.config(),
@@ -146,14 +147,13 @@ impl Agent {
         let host =
             tokio::task::spawn_blocking(move || peers.iter().find_map(local_ip_towards)).await;
         let address = self.own_address(&host.ok().flatten().unwrap_or_default())?;
-        // `events` tracks the local replicas, so this node already has groups.
+        // This node already has groups if `events`, which tracks the local replicas, is not empty.
         if !self.node.events.is_empty() {
             return ask(config, addresses, Question::Adopt(address.to_string()))
                 .await
                 .map(drop);
         }
         self.persist_incarnation().await?;
-        // `with_missing_addresses` fills in the addresses that this node does not advertise.
         let question = Question::Enrol(with_missing_addresses(self.own_record(), &address));
         let response = ask(config, addresses, question).await?;
         let _enrolling = self.enrolling.lock().await;
@@ -177,7 +177,7 @@ impl Agent {
         };
         tokio::select! {
             biased;
-            () = self.until(|| !self.is_joining()) => {}
+            () = self.wait_until(|| !self.is_joining()) => {}
             () = attempts => {}
         }
     }
@@ -192,7 +192,7 @@ impl Agent {
         let mut response = JoinAnswer::default();
         match question {
             Question::Enrol(node) => {
-                // The incarnation of an id never changes, so the local copy of the records suffices to refuse the id.
+                // The incarnation of an id never changes, so even a stale copy of the records can show that the id is taken.
                 let recorded_incarnation = self
                     .records()
                     .read()
@@ -204,6 +204,7 @@ impl Agent {
                     )));
                 }
                 self.submit(Order::Enrol(node)).await?;
+                // The new node gets only the records that it needs to find the other nodes.
                 response.records = Some(self.records().read().introduction());
             }
             Question::Adopt(address) => {

@@ -1,8 +1,7 @@
 //! Runs the leader of the directory, the group that lists the cluster's nodes and groups.
 //!
 //! Every node reports to the leader, and receives a copy of the directory's records in return. The leader changes the records in
-//! periodic planning *rounds*, and on *orders*, which are requests from operators or nodes. [`Agent`] is this node's interface to
-//! the directory.
+//! periodic planning rounds, and when an operator or a node sends it a request ([`Order`]).
 //!
 //! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, network calls and writes.
 
@@ -37,7 +36,7 @@ const LONG_POLL_TIME: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader waits for each new group to become active.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the leader waits for a group to write a change to its own log.
+/// How long the leader waits for a renamed, deleted or replaced group to write that change to its own log.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -71,7 +70,7 @@ impl Agent {
     }
 
     /// Runs a [`Leader`] whenever this node is the Raft leader of the directory. Never returns.
-    pub(super) async fn lead(self: Arc<Self>) {
+    pub(super) async fn lead_when_elected(self: Arc<Self>) {
         loop {
             if let Some((group, term)) = self.led_directory() {
                 match Leader::begin(&self, group, term).await {
@@ -100,10 +99,10 @@ impl Agent {
 impl Leader {
     /// Blocks the writes of earlier leaders, and loads the records from the directory's group.
     async fn begin(agent: &Arc<Agent>, group: GroupId, term: Term) -> Result<Arc<Self>, Status> {
-        let storage = Storage::fence(Arc::clone(&agent.node.host), group).await?;
-        // The state machine starts from two versions of the records: those in the directory's group, and this node's whole copy.
+        let storage = Storage::take_over(Arc::clone(&agent.node.host), group).await?;
+        // The state machine starts from two versions of the records: the one stored in the directory's group, and this node's copy.
         let log = storage.read().await?;
-        let copy = agent.records().read().since(0);
+        let copy = agent.all_records();
         let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
@@ -117,7 +116,9 @@ impl Leader {
     }
 
     /// Returns what the state machine needs to know for a step: the leadership, the version of the local records, and the clocks.
-    /// Callers take the view before they lock `core`. A copy of the records that is read later could seem to be ahead of the log.
+    ///
+    /// A step must take its view before it locks `core`. Records that are read later could be newer than the state machine, and
+    /// would then seem to be ahead of the directory's log.
     fn view(&self) -> Result<View, Status> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
@@ -133,7 +134,8 @@ impl Leader {
         self.view().and_then(|view| self.core.lock().check(&view))
     }
 
-    /// As [`Self::confirm_leadership`], but requests a read index only if the process was paused, and so may have been deposed.
+    /// As [`Self::confirm_leadership`], but requests a read index only after a pause of the process. Another leader may have been
+    /// elected during that pause.
     async fn confirm_if_paused(&self) -> Result<Term, Status> {
         if self.core.lock().was_paused(now()) {
             return self.confirm_leadership().await;
@@ -185,14 +187,15 @@ impl Leader {
     /// Handles a node's report, and waits until there are newer records for the node or [`LONG_POLL_TIME`] has passed.
     /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
-        // `position` is the version of a copy of the records. An urgent report gets its response at once.
-        let (copy, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
-        if self.core.lock().on_report(report) {
+        // `position` returns the version of the records.
+        let (senders_version, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
+        let needs_round = self.core.lock().on_report(report);
+        if needs_round {
             self.round_requested.notify_one();
         }
         if !is_urgent {
-            let has_newer_records = || self.agent.cluster().is_ok_and(|own| position(&own) > copy);
-            drop(timeout(LONG_POLL_TIME, self.agent.until(has_newer_records)).await);
+            let has_newer_records = || self.agent.cluster().is_ok_and(|own| position(&own) > senders_version);
+            drop(timeout(LONG_POLL_TIME, self.agent.wait_until(has_newer_records)).await);
         }
         self.confirm_if_paused().await.map_or(0, |term| term.0)
     }
@@ -212,15 +215,15 @@ impl Leader {
     /// all records. That is also how a newly added node learns that it belongs to the directory.
     async fn compare_records(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
-        // The leader sends its own report, marked as urgent (`true`) so that the node responds at once.
-        let response = match agent.report_to(node, agent.report(true).await).await {
+        let response = match agent.report_to(node, agent.urgent_report().await).await {
+            // The node does not belong to this directory yet, so it counts as having no records.
             Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
             response => response?,
         };
         if let Some(records) = response.records {
             agent.apply_records(records);
         } else if response.copy.as_ref().map(position) < Some(position(&agent.cluster()?)) {
-            let records = Some(agent.records().read().since(0));
+            let records = Some(agent.all_records());
             agent.peer(node)?.notify(NotifyRequest { records }).await?;
         }
         Ok(())
@@ -242,9 +245,9 @@ impl Leader {
         if leading::needs_reports(&order) {
             self.await_reports().await;
         }
-        // After a rollback of disks, group ids that may be in use are skipped first.
-        if let Some(skip) = self.agent.skip_before(&order).await {
-            self.decide(&skip).await?;
+        // The directory may have forgotten groups if its disks were reset to older copies. It must not assign their ids again.
+        if let Some(skip) = self.agent.order_to_skip_used_ids(&order).await {
+            self.write_order(&skip).await?;
         }
         let mut outcome = Outcome::default();
         let mut changed = match order {
@@ -262,24 +265,24 @@ impl Leader {
                 outcome.adoption = Some(self.adopt(request).await?);
                 Changed::default()
             }
-            Order::CreateGroups(ref request) => self.create(&order, &request.names).await?,
+            Order::CreateGroups(ref request) => self.create_groups(&order, &request.names).await?,
             Order::UpdateGroup(_)
             | Order::DeleteGroup(_)
             | Order::UndeleteGroup(_)
             | Order::ReplaceGroup(_)
-            | Order::RestoreGroup(_) => self.change(&order).await?,
+            | Order::RestoreGroup(_) => self.change_group(&order).await?,
             Order::UpdateNode(_)
             | Order::Enrol(_)
             | Order::Register(_)
             | Order::CheckRecovery(_)
-            | Order::UpdateCluster(_) => self.decide(&order).await?,
+            | Order::UpdateCluster(_) => self.write_order(&order).await?,
         };
         changed.cluster = Some(self.core.lock().directory().cluster());
         outcome.changed = Some(changed);
         Ok(outcome)
     }
 
-    /// Waits until each new node has sent its first report. A new leader waits for a report from every node.
+    /// Waits for the first report of each node that may still send one. Otherwise new replicas would avoid healthy nodes.
     async fn await_reports(&self) {
         while self.check_leadership().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(POLL_INTERVAL).await;
@@ -287,11 +290,12 @@ impl Leader {
     }
 
     /// Passes an order to the state machine, and writes the resulting change.
-    async fn decide(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
+    async fn write_order(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
         self.write(Input::Order(order.clone().into())).await
     }
 
-    /// Waits until each changed group has logged its fence, the entry after which it refuses its former name or all clients.
+    /// Waits until each changed group has logged its fence. A fence is a log entry after which the group refuses requests for its
+    /// former name, or all requests.
     ///
     /// The wait watches the local copy of the records, which also shows the writes of a later leader.
     async fn await_fences(&self, order: &Order, changed: &mut Changed) -> Result<(), Status> {
@@ -304,7 +308,7 @@ impl Leader {
                     Ok(Completion::Done(_)) | Err(_)
                 )
             };
-            drop(timeout(FENCE_TIMEOUT, self.agent.until(has_ended)).await);
+            drop(timeout(FENCE_TIMEOUT, self.agent.wait_until(has_ended)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
                 Completion::Unlogged(record) => {
@@ -320,9 +324,9 @@ impl Leader {
         Ok(())
     }
 
-    /// Makes a change that is visible to tenants, and waits until the group's log and the nodes have it.
-    async fn change(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
-        let mut changed = self.decide(order).await?;
+    /// Changes a group in a way that its clients can see. Waits until the group's log and the nodes have the change.
+    async fn change_group(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
+        let mut changed = self.write_order(order).await?;
         self.round_requested.notify_one();
         self.await_fences(order, &mut changed).await?;
         let (cluster, started_at) = (self.core.lock().directory().cluster(), Instant::now());
@@ -343,14 +347,14 @@ impl Leader {
     }
 
     /// Records new groups, and waits until their nodes have started them.
-    async fn create(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
-        let mut changed = self.decide(order).await?;
+    async fn create_groups(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
+        let mut changed = self.write_order(order).await?;
         let records = self.agent.records();
         for name in names {
             let find = || records.read().find(name).cloned();
             let has_started = || !find().is_ok_and(|group| group.state() == State::Creating);
             // Groups are started in parallel, so the first wait is the long one.
-            let waited = timeout(CREATION_TIMEOUT, self.agent.until(has_started)).await;
+            let waited = timeout(CREATION_TIMEOUT, self.agent.wait_until(has_started)).await;
             let group = find()?;
             waited.map_err(|_| {
                 Status::deadline_exceeded(format!(
@@ -368,16 +372,15 @@ impl Leader {
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
         // The search claims each node under this id for a few seconds, so that no other directory adopts it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
-        let found = self.agent.find_nodes(Vec::new(), &request, claim).await?;
-        // `examine` checks whether the nodes can be adopted.
-        let adoption = self.agent.examine(&found, request.is_dry_run)?;
+        let descriptions = self.agent.find_nodes(Vec::new(), &request, claim).await?;
+        let adoption = self.agent.check_adoptable(&descriptions, request.is_dry_run)?;
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
             let unreported_nodes = leading::nodes_to_compare(self.core.lock().directory(), own);
             drop(timeout(PROPAGATION_TIMEOUT, self.compare_with_all(unreported_nodes)).await);
             self.await_reports().await;
-            self.agent.await_records(&found).await;
+            self.agent.await_group_records(&descriptions).await;
         }
         Ok(adoption)
     }

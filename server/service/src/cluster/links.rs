@@ -28,11 +28,11 @@ use self::silence::Monitored;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
-/// The time without received data after which the control lane pings a peer that has open calls. The other lanes ping twice in an
+/// How long the control lane waits for data from a peer with open calls before it sends a ping. The other lanes wait for half an
 /// election timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
-const PING_ELECTIONS: u32 = 5;
+const PING_TIMEOUT_IN_ELECTIONS: u32 = 5;
 /// The receive window of [`Lane::Control`]. `h2` allows one small unread response for each 512 bytes of this window.
 const CONTROL_WINDOW_BYTES: u32 = 32 << 20;
 
@@ -41,7 +41,7 @@ pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 /// The receive window of one stream on [`Lane::Calls`].
 pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
-/// The largest request head (its HTTP headers) that peers of all releases accept from a tunnel.
+/// The largest request head (the HTTP headers) that peers of every release accept through a tunnel.
 pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
 /// The largest head on [`Lane::LargeHeads`]. It has room for a client's headers and the 64 KiB of certificates that TLS allows.
 pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
@@ -106,7 +106,7 @@ impl Connection {
         }
     }
 
-    /// As [`Self::call`], for a call that is safe to repeat at another member.
+    /// As [`Self::call`], for a call that is safe to repeat at another member of the group.
     /// The call is abandoned as soon as the peer counts as down.
     pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, CallFailure> {
         let mut is_down = self.is_down.subscribe();
@@ -119,7 +119,11 @@ impl Connection {
 }
 
 /// Adapts the control lane to one peer for a generated gRPC client.
-pub(crate) struct Channel(Links, NodeId, PeerAddress);
+pub(crate) struct Channel {
+    links: Links,
+    peer: NodeId,
+    address: PeerAddress,
+}
 
 impl Service<Request<tonic::body::Body>> for Channel {
     type Response = Response<Body>;
@@ -131,7 +135,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
-        let (links, peer, address) = (self.0.clone(), self.1, self.2.clone());
+        let (links, peer, address) = (self.links.clone(), self.peer, self.address.clone());
         Box::pin(async move {
             let uri = format!("http://peer{}", request.uri().path()).parse();
             *request.uri_mut() =
@@ -165,11 +169,15 @@ impl Links {
     }
 
     pub fn channel(&self, peer: NodeId, address: PeerAddress) -> Channel {
-        Channel(self.clone(), peer, address)
+        Channel {
+            links: self.clone(),
+            peer,
+            address,
+        }
     }
 
-    /// Whether a peer counts as down.
-    /// Such a peer is redialled in the background: calls avoid it, so they would never detect its return.
+    /// Whether a peer counts as down. If so, this also dials the peer again in the background. Calls avoid such a peer, so nothing
+    /// else would detect that it is back.
     pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
         let (links, mut is_down) = (self.by_peer.lock(), false);
         let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));
@@ -211,7 +219,7 @@ impl Links {
         self.by_peer.lock().entry(key).or_default().clone()
     }
 
-    /// Returns the open connection, or dials a new one. Returns `None` if the dial fails, or another has just failed.
+    /// Returns the open connection, or dials a new one. Returns `None` if the dial fails, or if another dial has just failed.
     async fn open(
         &self,
         key @ (peer, lane): PeerLane,
@@ -274,10 +282,12 @@ impl Links {
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .keep_alive_timeout(self.election_time * PING_ELECTIONS)
-            // An error in a response head may quote its request. A head beyond a limit would end the calls of all clients.
+            .keep_alive_timeout(self.election_time * PING_TIMEOUT_IN_ELECTIONS)
+            // A response head may quote the request in an error text, and so be large. A head over the limit would end the
+            // connection, and with it the calls of all clients.
             .max_header_list_size(u32::MAX)
-            // A late response to a cancelled call counts as a local error reset. That count never decreases, so it gets no limit.
+            // `h2` counts each late response to a cancelled call as an error, and never decreases that count. Any limit would
+            // eventually end a healthy connection.
             .max_local_error_reset_streams(None);
         let stream_window = match lane {
             Lane::Calls => CALL_WINDOW_BYTES,

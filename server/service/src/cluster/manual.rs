@@ -73,8 +73,7 @@ impl Agent {
         group: GroupId,
         membership: &Membership,
     ) -> Result<(), Status> {
-        // A sighting describes a local replica to the directory.
-        let group_description = self.sighting(group, membership);
+        let group_description = self.describe_replica(group, membership);
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &group_description));
         if !is_recorded && self.records().current_leader().is_some() {
@@ -91,11 +90,11 @@ impl Agent {
         Ok(())
     }
 
-    /// Whether the group's record expects this node to import it, as the replacement of a tenant's group.
+    /// Whether the group's record expects this node to create the group from imported data, in order to replace another group.
     pub fn awaits_import(&self, group: GroupId) -> bool {
         (self.records().read().group(group.0)).is_some_and(|record| {
             record.state() == State::Creating
-                // `predecessor` is 0 unless the group is an import.
+                // `predecessor` is the id of the group that the import replaces, or 0 for an ordinary group.
                 && record.predecessor != 0
                 && record.nodes == [self.id()]
         })
@@ -107,10 +106,11 @@ impl Agent {
         group: GroupId,
         request: UpdateGroupRequest,
     ) -> Result<(), Status> {
-        // Wait for a linearizable read, so that the membership below is current.
-        self.node.gate.barrier(group, false).await?;
+        // The read barrier ensures that the membership below is current.
+        let is_serializable = false;
+        self.node.gate.barrier(group, is_serializable).await?;
         let membership = self.node.events.membership(group).unwrap_or_default();
-        let group_description = self.sighting(group, &membership);
+        let group_description = self.describe_replica(group, &membership);
         self.submit(Order::Register(group_description)).await?;
         let group = group.to_string();
         let request = UpdateGroupRequest { group, ..request };
@@ -134,8 +134,7 @@ impl Agent {
 
     /// Pins a group before this node joins it, unless the node already has the wanted role.
     ///
-    /// Fails while the node still has an old replica that a quorum recovery has excluded. The record lists such nodes as
-    /// `outcasts`.
+    /// Fails while the node still has an old replica that a quorum recovery has excluded from the group.
     pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
         if (self.records().read().group(group.0))
             .is_some_and(|record| record.outcasts.contains(&self.id()))
@@ -169,14 +168,14 @@ impl Agent {
         drop(
             timeout(
                 BEST_EFFORT_TIMEOUT,
-                self.until(|| is_alone() != Some(false)),
+                self.wait_until(|| is_alone() != Some(false)),
             )
             .await,
         );
         is_alone() == Some(true)
     }
 
-    /// Waits briefly until the record of a recovered group lists only its survivors.
+    /// Waits briefly after a quorum recovery, until the group's record lists no voters other than `survivors`.
     pub async fn await_members(&self, group: GroupId, survivors: &BTreeSet<NodeId>) {
         let is_recorded = || {
             let catalog = self.records().read();
@@ -187,7 +186,7 @@ impl Agent {
             voters.all(|node| survivors.iter().any(|survivor| survivor.get() == *node))
         };
         self.wake_steward();
-        drop(timeout(BEST_EFFORT_TIMEOUT, self.until(is_recorded)).await);
+        drop(timeout(BEST_EFFORT_TIMEOUT, self.wait_until(is_recorded)).await);
     }
 
     /// Marks a group as deleted after its last member has left.

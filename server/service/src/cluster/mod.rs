@@ -1,6 +1,6 @@
 //! Connects this node to the cluster's directory, which is a Raft group that holds a record of each node and each group.
 //!
-//! A node is enrolled once the directory has bound its id to its data directory. It then keeps a copy of all records.
+//! A node is *enrolled* once the directory has bound the node's id to its disk. The node then keeps a copy of all records.
 //!
 //! ```text
 //!            ┌─ reports ──▶ leader: observes, plans, writes the directory's log ─┐
@@ -8,7 +8,7 @@
 //!            └─ steward ◀── its copy of the records ◀── the leader, or any peer ◀┘
 //! ```
 //! The leader sends no commands. It writes records, and a task on each node, the [`steward`], makes the node's replicas agree
-//! with them. An order is a request to the leader, such as an operator's request to create a group.
+//! with them. An [`Order`] is a request to the leader, such as an operator's request to create a group.
 //!
 //! This module has the timers and the network calls. The decision logic is in [`multiraft_server_cluster::internal`].
 
@@ -64,22 +64,24 @@ pub(crate) struct Agent {
     node: NodeParts,
     /// The connections to other nodes.
     pub links: Links,
-    /// Finds the group ids that were assigned before all disks were reset to older copies. Such ids must not be assigned again.
+    /// Finds the group ids that the directory has assigned and then forgotten, because all disks were reset to older copies.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
-    /// The updates about groups that are queued for the directory's leader, and the signal that one was added.
-    outbox: (Mutex<BTreeMap<GroupId, GroupUpdate>>, Notify),
+    /// The updates about groups that are queued for the directory's leader.
+    outbox: Mutex<BTreeMap<GroupId, GroupUpdate>>,
+    /// Wakes the task that sends the outbox.
+    update_queued: Notify,
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
-    /// The start time and the result of the last read barrier in [`Self::confirm`].
-    last_confirmation: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
+    /// The start time and the result of the last read barrier. Concurrent callers of [`Self::confirm`] share it.
+    last_barrier: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     ///
-    /// Enrolling several nodes together, or recovering the directory, first reserves each node. The value is the id and the time
-    /// of the last such reservation.
+    /// An adoption of several nodes, or a recovery of the directory, first claims each node to keep concurrent ones out. The value
+    /// is the id and the time of the last claim on this node.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
@@ -111,9 +113,10 @@ impl Agent {
             used_ids: used_ids.or_else(|| used_ids::without_bucket(&node)),
             node,
             leading: Mutex::default(),
-            outbox: Default::default(),
+            outbox: Mutex::default(),
+            update_queued: Notify::new(),
             new_replicas: Notify::new(),
-            last_confirmation: tokio::sync::Mutex::default(),
+            last_barrier: tokio::sync::Mutex::default(),
             exporting: tokio::sync::Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
@@ -127,23 +130,26 @@ impl Agent {
         let agent = Arc::clone(self);
         tasks.spawn_boxed(async move {
             agent.join().await;
-            agent.until(|| agent.is_enrolled()).await;
+            agent.wait_until(|| agent.is_enrolled()).await;
             // Tell the engine that the directory now manages its replicas.
             agent.records().supervise(agent.node.host.supervision());
             let mut tasks = JoinSet::new();
-            // In order, these tasks delete old exports, keep the copy of the records current, send the outbox to the leader, act
-            // as the leader when elected, and make the replicas match the records.
             tasks.spawn_boxed(Arc::clone(&agent).expire_exports());
-            tasks.spawn_boxed(Arc::clone(&agent).follow());
+            tasks.spawn_boxed(Arc::clone(&agent).keep_records_current());
             tasks.spawn_boxed(Arc::clone(&agent).send_updates());
-            tasks.spawn_boxed(Arc::clone(&agent).lead());
-            tasks.spawn_boxed(agent.steward());
+            tasks.spawn_boxed(Arc::clone(&agent).lead_when_elected());
+            tasks.spawn_boxed(agent.run_steward());
             tasks.join_all().await;
         });
     }
 
     fn records(&self) -> &Arc<LocalRecords> {
         self.node.gate.backend().records()
+    }
+
+    /// Returns all records in the local copy.
+    fn all_records(&self) -> Records {
+        self.records().read().since(0)
     }
 
     pub fn is_enrolled(&self) -> bool {
@@ -173,11 +179,11 @@ impl Agent {
         }
     }
 
-    /// Applies a peer's records to the local copy. Records that contradict the copy are refused. They occur after disks were reset
-    /// to older copies.
+    /// Applies a peer's records to the local copy, unless they contradict it. Histories can diverge in that way after disks were
+    /// reset to older copies.
     fn apply_records(&self, records: Records) {
         if self.records().read().contradicts(&records) {
-            return self.log_two_histories();
+            return self.log_divergent_histories();
         }
         let has_nodes = !records.nodes.is_empty();
         if self.records().apply(records) && has_nodes {
@@ -187,7 +193,7 @@ impl Agent {
     }
 
     /// Logs that a peer's records contradict the local ones, once for each conflict.
-    fn log_two_histories(&self) {
+    fn log_divergent_histories(&self) {
         if self.records().record_contradiction() {
             tracing::error!(
                 cause = divergent_histories_error().message(),
@@ -197,7 +203,7 @@ impl Agent {
     }
 
     /// Waits until the condition holds. It is checked after each change of the local copy.
-    async fn until(&self, condition: impl Fn() -> bool) {
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         let mut changes = self.records().changes();
         while !condition() && changes.changed().await.is_ok() {}
     }
@@ -228,20 +234,20 @@ impl Agent {
                 submitted => break submitted?,
             }
         };
-        // A position is the version of the records. The local copy must reach the one that has the order's changes.
+        // `position` returns the version of the records. The local copy must reach the version that contains the order's changes.
         let result_position = outcome.changed.as_ref().and_then(|changed| changed.cluster);
         let result_position = position(&result_position.unwrap_or_default());
         let has_result = || {
             self.cluster()
                 .is_ok_and(|own| position(&own) >= result_position)
         };
-        timeout(READ_TIMEOUT, self.until(has_result)).await.map_err(|_| {
+        timeout(READ_TIMEOUT, self.wait_until(has_result)).await.map_err(|_| {
             Status::unavailable("the directory has done it, but this node has not received the records yet: try again")
         })?;
         Ok(outcome)
     }
 
-    /// As [`Self::submit`], for a read-only order. It fails at once if the directory's leader has long been silent.
+    /// As [`Self::submit`], for a read-only order. Fails at once if the directory's leader has not responded for a long time.
     async fn read(&self, order: Order) -> Result<Outcome, Status> {
         self.cluster()?;
         if self
@@ -258,7 +264,7 @@ impl Agent {
     /// Concurrent callers share one read barrier.
     pub async fn confirm(&self) -> Result<(), Status> {
         let called_at = Instant::now();
-        let mut last_barrier = self.last_confirmation.lock().await;
+        let mut last_barrier = self.last_barrier.lock().await;
         if let Some((_, result)) = last_barrier
             .as_ref()
             .filter(|(started_at, _)| *started_at > called_at)

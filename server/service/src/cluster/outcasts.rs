@@ -1,14 +1,14 @@
 //! Exports a replica that may hold the last copy of a write, before the node deletes it.
 //!
 //! An *outcast* is a replica that a quorum recovery has excluded from its group. Other replicas are exported too, for example if
-//! their log has diverged from a peer's. The files are in the folder `outcasts` of the data directory.
+//! their log has diverged from a peer's. The files are in `DATA_DIR/outcasts`.
 //!
 //! | File | Replica | Deleted |
 //! |---|---|---|
 //! | `GROUP-MILLISECONDS.db` | An outcast on a node that is registered in a cluster | After a day of this process's uptime |
 //! | `GROUP-MILLISECONDS-kept.db` | Any other replica | By an operator |
 //!
-//! Both kinds are deleted when their group is purged, which is its final deletion.
+//! Both kinds of file are also deleted when their group is purged, that is, deleted permanently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -68,14 +68,14 @@ impl Agent {
             {
                 return Ok(());
             }
-            // etcd's format takes up to twice the size of the keys.
+            // The file has etcd's snapshot format, which takes up to twice the size of the group's data.
             let bytes = 2 * machine.bytes_now(group) + 1;
             let Ok(_reserved_space) = machine.account().claim(Priority::Optional, bytes) else {
-                // Flush the group, so that the operator can use `store salvage` instead. That command reads only the stored state.
+                // The operator can use `store salvage` instead. That command reads only from the disk, so the group is flushed.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
             };
-            // The callback never cancels the backup.
+            // The callback tells the backup whether to continue.
             let backup = machine.backup(group, status.commit, &|| true)?;
             fs::create_dir_all(&dir)?;
             File::open(dir.join(".."))?.sync_all()?;
@@ -107,7 +107,7 @@ impl Agent {
                         host.discard_exported(group);
                     }
                     Err(error) if failed.insert(group) => {
-                        tracing::warn!(%group, error, "a replica stays, because its export fails");
+                        tracing::warn!(%group, error, "a replica is not discarded, because its export has failed");
                     }
                     // The failure of this group was logged before.
                     Err(_) => {}
@@ -124,7 +124,7 @@ impl Agent {
             match spawn_blocking(move || agent.delete_expired(&previously_seen)).await {
                 Ok(Ok(remaining)) => first_seen = remaining,
                 Ok(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, "the exports of outcasts are not deleted");
+                    tracing::warn!(%error, "expired exports of replicas could not be deleted");
                 }
                 // The folder does not exist yet, or the task was aborted. The next pass tries again.
                 Ok(Err(_)) | Err(_) => {}

@@ -1,7 +1,7 @@
 //! The client and the server of the gRPC service `Peer`, by which nodes talk to the directory, the cluster's metadata group.
 //!
-//! A node that the directory lists is *enrolled*. It sends periodic reports of its state to the directory's leader, and gets the
-//! changed records in return. It also submits *orders*, which are requests to change the records.
+//! Each node sends periodic reports of its state to the directory's leader, and gets the changed records in return. It also submits
+//! requests to read or change the records, which are called orders.
 //!
 //! The calls run through tunnels, which are HTTP/2 connections on the Raft port. A call to the local node needs no tunnel.
 
@@ -130,7 +130,7 @@ impl Peer for Agent {
             .map(Response::new)
     }
 
-    /// Enrols this node, with records that list it.
+    /// Stores records that list this node, which makes it a member of their directory.
     async fn notify(
         &self,
         request: Request<NotifyRequest>,

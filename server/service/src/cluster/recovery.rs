@@ -19,9 +19,10 @@ use multiraft_server_cluster::internal::recovery::{Next, Recovery, refused};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
+use super::adoption::NO_CLAIM;
 use super::{Agent, RETRY_PAUSE};
 
-/// How long the directory must keep refusing before the recovery fails. A node that has just failed counts as up for 3 s.
+/// How long a recovery is retried while the directory refuses it. The directory counts a failed node as up for 3 s.
 const REFUSAL_TIME: Duration = Duration::from_secs(4);
 /// How long the other nodes may take to report whether they reach the directory's leader.
 const PROBE_TIME: Duration = Duration::from_secs(2);
@@ -46,8 +47,8 @@ impl Agent {
 
     /// Returns the directory's reason against a quorum recovery, if it has one.
     ///
-    /// The recovery is also refused if only this node cannot reach the directory's leader.
-    /// This node may then merely be cut off from the group's majority too.
+    /// The recovery is also refused if other nodes reach the directory's leader and this node does not. The group may then still
+    /// have a quorum, from which this node is merely cut off.
     async fn reason_to_refuse(&self, proposal: &Sighting) -> Option<Status> {
         let status = self
             .read(Order::CheckRecovery(proposal.clone()))
@@ -60,7 +61,7 @@ impl Agent {
         let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
         let others = nodes.iter().filter(|node| node.node_id != self.id());
         let descriptions =
-            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, 0)))).await;
+            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, NO_CLAIM)))).await;
         let mut descriptions = descriptions.into_iter().flatten().flatten();
         descriptions.any(|description| description.hears_leader).then(|| {
             refused("other nodes hear the directory's leader, and this node does not: repair the network")
@@ -75,8 +76,8 @@ impl Agent {
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        // This recovery *claims* each survivor, so that two concurrent recoveries cannot create the same generation. A node grants
-        // one claim at a time. The claim's id is this node's incarnation, the random id of its data directory.
+        // The recovery claims each survivor, so that two concurrent recoveries cannot create the same generation. A node grants
+        // one claim at a time. The claim's id is this node's incarnation, the random id of its disk.
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self
@@ -96,8 +97,7 @@ impl Agent {
                     recovery.on_copy(&node, self.fetch_records(&node, claim).await);
                 }
                 // A node that was declared lost is asked without a claim, to confirm that it does not respond.
-                Next::Probe(node) => recovery.on_copy(&node, self.fetch_records(&node, 0).await),
-                // `Found` means "to found": the new directory is created from these records.
+                Next::Probe(node) => recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await),
                 Next::Found(records, survivors) => break (records, survivors),
             }
         };
@@ -119,18 +119,18 @@ impl Agent {
                     })?;
             }
         }
-        // This node stores and applies the records last. The lock keeps concurrent enrolments out.
+        // This node stores and applies the records last. The lock prevents a concurrent request from storing other records.
         let enrolling = self.enrolling.lock().await;
         self.enrol(records).await?;
         drop(enrolling);
-        // An empty adoption request returns when the new directory has a leader and the nodes have reported to it.
+        // This request adds no nodes. It returns when the new directory has a leader and the nodes have reported to it.
         let outcome = self.submit(Order::Adopt(AdoptRequest::default())).await?;
         Ok(outcome.changed.unwrap_or_default())
     }
 
-    /// Requests a node's copy of the records. A nonzero `claim` also claims the node for this recovery.
+    /// Requests a node's copy of the records. Any `claim` other than [`NO_CLAIM`] also claims the node for this recovery.
     ///
-    /// Returns `None` if the node does not respond, or runs with another data directory than its record names.
+    /// Returns `None` if the node does not respond, or if its disk is not the one in its record.
     async fn fetch_records(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
         let request = DescribeRequest {
             wants_records: true,

@@ -24,7 +24,7 @@ use crate::groups::convert;
 use crate::groups::records::now;
 
 /// The minimum time between two comparisons of all replicas with their records.
-/// The period grows if a scan would take over 0.2 % of a core.
+/// The period grows if scanning would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two scans, as a multiple of the time that a scan takes.
 const SCAN_PAUSE_FACTOR: u32 = 500;
@@ -42,7 +42,7 @@ impl Replicas for Agent {
         self.node.events.has_left(group)
     }
 
-    /// Whether a quorum recovery has left this replica out.
+    /// Whether a quorum recovery has excluded this replica from its group.
     fn is_outcast(&self, group: GroupId) -> bool {
         self.node.host.supervision().is_outcast(group)
     }
@@ -81,14 +81,14 @@ impl Replicas for Agent {
 }
 
 impl Agent {
-    /// Describes a local replica for this node's report to the directory. The protocol calls that description a "sighting".
-    pub(super) fn sighting(&self, group: GroupId, membership: &Membership) -> Sighting {
+    /// Returns the description of a local replica that the directory receives.
+    pub(super) fn describe_replica(&self, group: GroupId, membership: &Membership) -> Sighting {
         steward::sighting(group, membership, self.logged(group))
     }
 
-    /// Calls `decide` with the steward's view: the current records and the local replicas.
-    pub(super) fn decide<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
-        // The leader is looked up before the records are read. They are then at least as new as the copy that it has confirmed.
+    /// Calls `decide` with a view of the current records and the local replicas.
+    pub(super) fn with_steward<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
+        // The leader is looked up first, so that the records below are at least as new as the version that it has confirmed.
         let is_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
@@ -99,9 +99,9 @@ impl Agent {
     }
 
     /// Starts a task for each group that differs from its record. Never returns.
-    pub(super) async fn steward(self: Arc<Self>) {
+    pub(super) async fn run_steward(self: Arc<Self>) {
         let (mut tasks, mut groups_with_task) = (JoinSet::new(), BTreeSet::new());
-        // The position is the generation and the revision of the records. `(0, 0)` precedes all changes.
+        // A position is a version of the records: their generation and their revision. `(0, 0)` precedes all changes.
         let (mut changes, mut last_seen_position, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
         changes.mark_changed();
@@ -118,7 +118,7 @@ impl Agent {
                     self.node.events.groups()
                 }
                 () = self.new_replicas.notified() => {
-                    // A short delay, five times the shortest pause between steps, lets one scan cover many new replicas.
+                    // The short delay lets one scan cover many new replicas.
                     next_scan = next_scan.min(Instant::now() + 5 * STEP_PAUSES[0]);
                     continue;
                 }
@@ -126,7 +126,7 @@ impl Agent {
             let started_at = Instant::now();
             for group in groups {
                 if !groups_with_task.contains(&group)
-                    && let Some(task) = self.decide(|steward| Task::new(steward, group))
+                    && let Some(task) = self.with_steward(|steward| Task::new(steward, group))
                 {
                     groups_with_task.insert(group);
                     tasks.spawn(Arc::clone(&self).reconcile(group, task));
@@ -142,9 +142,9 @@ impl Agent {
 
     /// Runs the steward's actions for one group, until the group agrees with its record.
     async fn reconcile(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
-        while let Some(action) = self.decide(|steward| task.next(steward, now())) {
+        while let Some(action) = self.with_steward(|steward| task.next(steward, now())) {
             if let Err(error) = self.run_action(group, &mut task, action).await {
-                tracing::debug!(%group, ?task, error, "a step for a group is repeated");
+                tracing::debug!(%group, ?task, error, "an action for a group has failed, and will be retried");
             }
             sleep(task.pause()).await;
         }
@@ -158,7 +158,8 @@ impl Agent {
         mut action: Action,
     ) -> Result<(), StdError> {
         let host = &self.node.host;
-        // Some actions need a confirmed leader. The task first asks for `Confirm`, and `Task::lead` then returns the real action.
+        // Only a group's leader may take some actions. The task then returns `Confirm` first, and `Task::lead` returns the action
+        // itself once the leadership is confirmed.
         if matches!(action, Action::Confirm) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_TIMEOUT).await?;
@@ -167,7 +168,7 @@ impl Agent {
                 .await
                 .pop()
                 .ok_or("the replica has gone")?;
-            action = self.decide(|steward| task.lead(steward, &status, now()));
+            action = self.with_steward(|steward| task.lead(steward, &status, now()));
         }
         match action {
             Action::Wait | Action::Confirm => {}
@@ -182,23 +183,23 @@ impl Agent {
             Action::Propose(command) => {
                 host.propose_within(group, command, READ_TIMEOUT).await?;
             }
-            // If the group refuses the change, the update in `refusal` is reported to the directory.
+            // `refusal` is the update that the directory receives if the group refuses the change.
             Action::Change(change, refusal) => {
                 let changed =
                     timeout(2 * CONTACT_LIFETIME, host.change_membership(group, *change)).await?;
                 if let Some(update) = refusal.filter(|_| changed.is_err()) {
-                    self.publish(group, update);
+                    self.queue_update(group, update);
                 }
             }
             Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
-            Action::Publish(update) => self.publish(group, update),
+            Action::Publish(update) => self.queue_update(group, update),
             // The replica stops, and keeps its data.
             Action::Stop => host.cast_out(group),
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::SetAside => {
                 self.export_outcast(group).await?;
                 // The group may have come to need this replica again during the export.
-                let next = self.decide(|steward| task.next(steward, now()));
+                let next = self.with_steward(|steward| task.next(steward, now()));
                 if matches!(next, Some(Action::SetAside)) {
                     host.discard(group);
                 }

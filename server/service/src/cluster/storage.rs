@@ -61,23 +61,23 @@ pub(super) struct Storage {
     host: Arc<Host<KvMachine>>,
     group: GroupId,
     /// The revision at which this leader has written the key `fence`.
-    fence: i64,
-    /// Keeps the group's key index in memory. Otherwise a proposal could be applied without returning its result.
+    fence_revision: i64,
+    /// Keeps the group's key index in memory. Without the index, a proposal could be applied without returning its result.
     _pin: IndexPin,
 }
 
 impl Storage {
     /// Opens the storage for a new leader, and makes the writes of all earlier leaders fail.
-    pub async fn fence(host: Arc<Host<KvMachine>>, group: GroupId) -> Result<Self, Status> {
+    pub async fn take_over(host: Arc<Host<KvMachine>>, group: GroupId) -> Result<Self, Status> {
         let mut storage = Self {
             _pin: host.machine().pin(group),
             host,
             group,
-            fence: 0,
+            fence_revision: 0,
         };
         storage.host.machine().load(group).map_err(storage_error)?;
         match storage.propose(Request::Put(put(FENCE, &()))).await? {
-            Response::Put(response) => storage.fence = response.header.unwrap_or_default().revision,
+            Response::Put(response) => storage.fence_revision = response.header.unwrap_or_default().revision,
             _ => return Err(storage_error("the outcome is unknown")),
         }
         Ok(storage)
@@ -135,7 +135,7 @@ impl Storage {
             compare: vec![Compare {
                 key: FENCE.into(),
                 target: CompareTarget::Mod.into(),
-                target_union: Some(TargetUnion::ModRevision(self.fence)),
+                target_union: Some(TargetUnion::ModRevision(self.fence_revision)),
                 ..Compare::default()
             }],
             success: puts_for_records(batch).into_iter().map(operation).collect(),

@@ -1,8 +1,10 @@
-//! Prevents the reuse of group ids after a rollback of the cluster's disks.
+//! Prevents the reuse of group ids after the cluster's disks were rolled back to earlier copies.
 //!
 //! The directory (the Raft group that lists all groups) assigns the ids. It skips those that it may have assigned before a
-//! rollback. Otherwise: 1. all volumes are reset to earlier copies, so the directory forgets a group; 2. a new group gets the same
-//! id; 3. the two share a folder in the backup bucket, and the client certificates of each give access to the other's data.
+//! rollback. Otherwise this could happen:
+//! 1. All disks are rolled back, so the directory forgets a group.
+//! 2. A new group gets the same id.
+//! 3. The two groups share a folder in the backup bucket, and the client certificates of each give access to the other's data.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -14,13 +16,13 @@ use multiraft_proto::cluster::submit_request::Order;
 use super::Agent;
 use crate::groups::{Backend, NodeParts};
 
-/// How many ids are skipped if no bucket shows which are in use.
-/// The number is random, because the directory may also have skipped ids before the rollback.
+/// How many ids are skipped if no backup bucket shows which ids are in use.
+/// The number is random, because a fixed one would lead to the same ids as a skip before the rollback.
 const RANDOM_SKIP_RANGE: Range<u32> = 100_000..1_100_000;
 
 /// Finds the ids that the directory may have assigned, without relying on the node's disk.
 pub(crate) trait UsedIds: Send + Sync {
-    /// Returns the id from which on all ids are unused. `next` is the next id according to the directory's own records.
+    /// Returns an id above all that may be in use. `next` is the next id according to the directory's own records.
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32>;
 }
 
@@ -29,7 +31,7 @@ pub(crate) fn skip_blindly(next: u32) -> u32 {
     next.saturating_add(rand::random_range(RANDOM_SKIP_RANGE))
 }
 
-/// Skips ids once in each process, for a node without a bucket. The node cannot tell whether its disk was rolled back.
+/// Skips ids once after each start of a node without a backup bucket. Such a node cannot tell whether its disk was rolled back.
 #[derive(Default)]
 struct RandomSkip(OnceLock<u32>);
 
@@ -40,7 +42,7 @@ impl UsedIds for RandomSkip {
 }
 
 /// Returns the [`UsedIds`] of a node without a bucket, if it needs one.
-/// It needs one only with TLS, because client certificates are then the only place where a forgotten id survives.
+/// It needs one only with TLS, because a forgotten id can then survive in client certificates, and nowhere else.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
         Some(Arc::new(RandomSkip::default()))
@@ -50,8 +52,8 @@ pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
 }
 
 impl Agent {
-    /// Returns a command that raises the next group id, if one must precede `order`. An [`Order`] is a command to the directory.
-    pub(super) async fn skip_before(&self, order: &Order) -> Option<Order> {
+    /// Returns a request to the directory that skips the ids that may be in use, if `order` is about to assign one of them.
+    pub(super) async fn order_to_skip_used_ids(&self, order: &Order) -> Option<Order> {
         let assigns_id = matches!(
             order,
             Order::CreateGroups(_) | Order::ReplaceGroup(_) | Order::RestoreGroup(_)
