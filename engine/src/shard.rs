@@ -2,11 +2,10 @@
 //!
 //! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and passes them to each
 //! replica's **core**, the Raft state machine [`Group`]. It returns the resulting work, in order: write, send, apply, respond.
-//! The caller does that work. The caller is a thread of the host in production, and the test itself otherwise. A shard never reads
-//! a clock, blocks, or uses a file or a socket. Even log entries that are not in memory are read by another thread ([`Fetch`]).
+//! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
+//! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!
-//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. A batch holds entries, votes and
-//! **descriptions**: the [metadata](Description) of a replica, such as its membership. Messages that depend on a batch wait until
+//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. Messages that depend on a batch wait until
 //! the log reports its ticket as durable. Committed entries go to the [apply stage](crate::apply), which runs the state machine.
 //!
 //! If the log or the state machine fails, the shard is **fenced**: it stops for good, and fails all requests.
@@ -113,7 +112,7 @@ struct BatchInFlight {
     messages: Vec<Envelope>,
     /// Callbacks of the bootstrap calls that the batch completes.
     replies: Vec<BootstrapReply>,
-    /// Groups whose new description is in the batch.
+    /// Groups whose new [`Description`] (metadata such as the membership) is in the batch.
     descriptions: Vec<GroupId>,
     /// Snapshots that the state machine may restore once the batch is durable.
     installs: Vec<(GroupId, Snapshot)>,
@@ -147,7 +146,8 @@ pub struct Shard<P, R> {
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// Empty writes of the previous turn that had no batch to wait for. The next turn reports them as durable.
+    /// Empty writes of the previous turn, each with its group and its write number. They had no batch to wait for, so the next turn
+    /// reports them as durable.
     writes_without_batch: Vec<(GroupId, u64)>,
     /// Snapshot installations of the previous turn that had no batch to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
@@ -209,8 +209,8 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A quarantined replica may have lost votes or entries, so it must leave its group and join again.
-            // `Input::Wish` tells the core which membership to request for this node.
+            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. `Input::Wish` starts
+            // that request. It is skipped if an interrupted rejoin has already been resumed.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -254,7 +254,7 @@ impl<P, R> Shard<P, R> {
         let is_state_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
-        // The description records a rejoin that the restart has interrupted.
+        // The node may have restarted while this replica was rejoining its group. The metadata then has the role to request.
         if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
             replica.resume_rejoin(turn, desired_member);
         }
@@ -416,7 +416,7 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // Leader balancing may again give away the leaderships that this node took over from `node`.
+        // Leaderships that this node took over from `node` may be offered to other nodes again, to balance the leaders.
         turn.spread.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -521,7 +521,7 @@ impl<P, R> Shard<P, R> {
         self.run_queue(|replica, turn| {
             if turn.fenced.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
-                // A replica normally polls for its write. It joins the batch's notification list once other work waits for it.
+                // A replica normally learns of a durable write at its next input. It is notified at once if work waits for that.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });

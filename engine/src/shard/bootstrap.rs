@@ -43,7 +43,7 @@ impl<P, R> Shard<P, R> {
             self.turn.answer(Answer::Bootstrap(reply, Err(error)));
             return;
         }
-        // A `Description` is the replica's stored metadata. The replica counts as joining until the snapshot is installed.
+        // The description is the replica's metadata in the log. It marks the replica as joining until the snapshot is installed.
         let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
@@ -62,8 +62,8 @@ impl<P, R> Shard<P, R> {
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
     ///
-    /// A replica *rejoins* after its disk was wiped or rolled back: it is deleted, and a new one joins the group. `rejoins_as` is
-    /// the role and address that the new one requests.
+    /// `rejoins_as` is set if the new replica replaces one whose disk was wiped or rolled back. It is the role and address with
+    /// which the new replica asks to join.
     pub(super) fn create(
         &mut self,
         group: GroupId,
@@ -96,7 +96,7 @@ impl<P, R> Shard<P, R> {
         self.creation_writes.push((write, reply));
     }
 
-    /// Returns the group's membership, if this node has a replica of it or is about to rejoin it.
+    /// Returns the group's membership, if this node has a replica of it, or is deleting that replica in order to join again.
     fn membership_of(&self, group: GroupId) -> Option<&Membership> {
         let existing = self
             .groups
@@ -111,6 +111,7 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         membership: &Membership,
     ) -> Result<(), BootstrapError> {
+        // A fenced shard has stopped permanently, after a failure of the log or the state machine.
         if let Some(error) = &self.turn.fenced {
             return Err(BootstrapError::Fenced(error.clone()));
         }

@@ -6,7 +6,7 @@
 //! - A **lazy** replica is a follower that only waits for its leader's next message. It receives its missed ticks together, before
 //!   its next input or every [`LAZY_TICKS`] ticks.
 //! - A **quiesced** replica belongs to an [idle group](crate::raft::extensions::quiescence), and receives no ticks until a timer
-//!   or an input wakes it. The core's method names call this state "rest".
+//!   or an input wakes it.
 
 use std::collections::BTreeSet;
 
@@ -26,9 +26,9 @@ const LAZY_TICKS: u32 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
     /// The groups that receive ticks. The value is true for a lazy replica.
-    awake: FxHashMap<GroupId, bool>,
-    /// Pending updates of `awake`, in order: `Some(is_lazy)` sets a group's mode, and `None` removes the group. Applying them in
-    /// one batch causes fewer CPU cache misses.
+    ticking: FxHashMap<GroupId, bool>,
+    /// Pending updates of `ticking`, in order. `Some(is_lazy)` sets a group's mode, and `None` removes the group. The updates are
+    /// applied together, which causes fewer CPU cache misses.
     pending_updates: Vec<(GroupId, Option<bool>)>,
     /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early, and is then reused.
     timers: BTreeSet<(u64, GroupId)>,
@@ -40,7 +40,7 @@ pub(super) struct Clocks {
 #[derive(Debug, Default)]
 pub(super) struct Clock {
     /// Whether the replica receives ticks, lazily or not.
-    is_awake: bool,
+    is_ticking: bool,
     /// The last tick that the core has received, if the replica is lazy.
     lazy_last_tick: Option<u64>,
     /// The tick in which quiescence ends, or 0 if the replica is not quiesced.
@@ -67,13 +67,13 @@ impl Clocks {
     pub(super) fn groups_to_tick(&mut self, tick: u64) -> Vec<GroupId> {
         for (group, is_lazy) in std::mem::take(&mut self.pending_updates) {
             match is_lazy {
-                Some(is_lazy) => self.awake.insert(group, is_lazy),
-                None => self.awake.remove(&group),
+                Some(is_lazy) => self.ticking.insert(group, is_lazy),
+                None => self.ticking.remove(&group),
             };
         }
         let includes_lazy = tick.is_multiple_of(LAZY_TICKS.into());
         let selected = self
-            .awake
+            .ticking
             .iter()
             .filter(|(_, is_lazy)| includes_lazy || !**is_lazy);
         let mut groups: Vec<GroupId> = selected.map(|(group, _)| *group).collect();
@@ -99,7 +99,7 @@ impl Clocks {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether a client's request, a membership call or the retry of a repair is pending. Their timeouts need ticks.
+    /// Whether a client's request, a membership call or a retry after a failure of the state is pending. Their timers need ticks.
     fn has_pending_request_or_retry(&self) -> bool {
         !(self.proposals.is_empty()
             && self.read_requests.is_empty()
@@ -118,7 +118,7 @@ impl<P, R> Replica<P, R> {
             }
         } else if self.clock.quiesced_until > 0 {
             let remaining_ticks = self.clock.quiesced_until.saturating_sub(tick);
-            // Report how much of the quiescence period remains.
+            // A quiesced ("resting") core needs no ticks, only the number that remain until it wakes.
             (self.raft).go_on_resting(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
     }
@@ -127,14 +127,14 @@ impl<P, R> Replica<P, R> {
     fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
         self.pass_skipped_ticks(turn.ticks);
         self.clock.quiesced_until = 0;
-        self.clock.is_awake = true;
+        self.clock.is_ticking = true;
         self.clock.lazy_last_tick = is_lazy.then_some(turn.ticks);
         turn.clocks
             .pending_updates
             .push((self.group, Some(is_lazy)));
     }
 
-    /// Chooses the replica's mode, after its effects have been collected.
+    /// Chooses the replica's mode. Called after the shard has collected the core's output.
     pub(super) fn update_tick_mode(&mut self, turn: &mut Turn<P, R>) {
         // The number of ticks that the core can skip, or 0 if it is not quiesced.
         let quiescence_ticks = self.raft.rest();
@@ -143,14 +143,15 @@ impl<P, R> Replica<P, R> {
         if quiescence_ticks == 0 || is_busy {
             let is_lazy = !is_busy
                 && !self.clock.skips_tick
+                // A replica has `transitions` during a membership change, a repair of its state, or a move to another shard.
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
-            if !self.clock.is_awake || is_lazy != self.clock.lazy_last_tick.is_some() {
+            if !self.clock.is_ticking || is_lazy != self.clock.lazy_last_tick.is_some() {
                 self.wake(turn, is_lazy);
             }
         } else if self.clock.quiesced_until == 0 {
             turn.clocks.remove(self.group);
-            (self.clock.is_awake, self.clock.lazy_last_tick) = (false, None);
+            (self.clock.is_ticking, self.clock.lazy_last_tick) = (false, None);
             self.clock.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
             self.set_timer(turn);
             // A quiesced replica should use little memory.
@@ -180,7 +181,7 @@ impl<P, R> Replica<P, R> {
         self.clock.timer_tick = 0;
         if self.clock.quiesced_until > turn.ticks {
             self.set_timer(turn);
-        } else if !self.clock.is_awake {
+        } else if !self.clock.is_ticking {
             self.wake(turn, false);
         }
     }
@@ -202,9 +203,9 @@ impl<P, R> Replica<P, R> {
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.after_input(&mut self.raft));
         self.check_invariants(turn);
-        // Retry the repair of a failed state, if its wait has ended.
+        // A replica whose state machine has failed tries to restore it again after a delay.
         self.maybe_retry_repair(turn);
-        // Proposals that are held back in favour of other groups age with each tick.
+        // Proposals may be delayed in favour of other groups. This counter measures that delay.
         if let Some(held_proposals) = &mut self.held_proposals {
             held_proposals.ticks += 1;
         }
@@ -264,8 +265,8 @@ impl<P, R> Shard<P, R> {
         self.queue.shrink();
         (self.spare_batch, turn.spare_effects) = Default::default();
         // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
-        let awake = &mut turn.clocks.awake;
-        awake.shrink_to(4 * awake.len());
+        let ticking = &mut turn.clocks.ticking;
+        ticking.shrink_to(4 * ticking.len());
         // Leader balancing: the shard asks for the groups that this node should lead, and offers others to its peers.
         self.request_leaderships();
         self.offer_leaderships();

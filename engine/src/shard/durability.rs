@@ -1,10 +1,10 @@
-//! Tells a replica that its write is durable. Where possible this waits for the replica's next input, which saves a separate step.
+//! Tells a replica that its log write is durable.
 //!
 //! A shard (an event loop over many replicas) combines their writes into a **batch**, whose sequence number is its **ticket**.
-//! When the batch is durable, the shard sends the responses that have waited for it. A replica learns of it in one of two ways:
+//! When the batch is durable, the shard sends the responses that have waited for it. Each replica is informed in one of two ways:
 //!
-//! - Usually it **polls** at its next input, by comparing its ticket with the newest durable one. A replica with a pending write
-//!   receives ticks, so there is always a next input.
+//! - Usually it **polls** at its next input, by comparing its ticket with the newest durable one. This saves a separate visit to
+//!   the replica. A replica with a pending write receives ticks, so there is always a next input.
 //! - If [work depends on the write](crate::raft::Group::awaits_disk), it **subscribes** to the batch, and is notified at once.
 
 use std::collections::VecDeque;
@@ -52,6 +52,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Switches from polling to a subscription if work now depends on the write. Called after the replica has handled its inputs.
+    /// `in_flight` holds the batches that were submitted to the log, and `newest` is the batch that is still being filled.
     pub(super) fn subscribe_to_write_if_needed(
         &mut self,
         in_flight: &mut VecDeque<BatchInFlight>,
@@ -62,7 +63,6 @@ impl<P, R> Replica<P, R> {
             .polled_write
             .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
         {
-            // The write's batch is either in flight, or is the newest one, which has not been submitted yet.
             let at = in_flight.partition_point(|batch| batch.ticket < write.ticket);
             in_flight
                 .get_mut(at)

@@ -50,7 +50,7 @@ pub enum ShardInput<P, R> {
     Propose(GroupId, bytes::Bytes, P),
     /// A client's linearizable read.
     Read(GroupId, R),
-    /// All batches of log writes up to this ticket (sequence number) are durable.
+    /// All batches of log writes up to this sequence number are durable.
     Durable(u64),
     /// The apply stage has applied each group's entries up to the given index.
     Applied(Vec<(GroupId, Index)>),
@@ -91,10 +91,11 @@ pub enum ShardInput<P, R> {
     LeadAgain,
     /// Moves a group to the given shard of the same node, if it can move now.
     Move(GroupId, u32),
-    /// Moves some load to another shard, by moving one group. The fields are the destination shard, and the desired load of that
-    /// group in thousandths of this shard's load.
+    /// Relieves this shard by moving one group to another shard. The first field is the destination shard. The second is the load
+    /// to move, in thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The response to [`ApplyTask::Detach`], with the group's apply state: its last applied entry and waiting proposals.
+    /// The response to [`ApplyTask::Detach`]. [`Place`] is the group's apply state: its last applied entry and its waiting
+    /// proposals.
     Detached(GroupId, Place<P>),
     /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
@@ -189,8 +190,8 @@ pub enum ApplyTask<P> {
     Pass(GroupId, Index),
     /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Flushes the state machine to disk instead of writing a snapshot file. The first index is that of the last applied entry. The
-    /// snapshots before the second index are deleted afterwards.
+    /// Flushes the state machine to disk, and writes no snapshot file. The first index is the last applied one. The snapshots
+    /// before the second index are deleted afterwards.
     Keep(GroupId, Index, Index),
     /// Restores the state from a snapshot. Its file is on this node, and the log has been durably reset to continue after it.
     Restore(GroupId, Snapshot),
@@ -266,7 +267,7 @@ pub struct TurnEffects<P, R> {
     pub learned: Vec<(NodeId, PeerAddress)>,
     /// Whether the caller must run the next turn at once, because work remains that needs no input.
     pub wants_turn: bool,
-    /// The number of times that this turn has looked up a replica, for a metric.
+    /// The number of replica look-ups in this turn. It measures the turn's cost.
     pub visits: u64,
 }
 

@@ -1,18 +1,16 @@
-//! Saves a replica's data to a file (an **export**) before the replica is deleted or overwritten, if no other copy may exist.
+//! Saves a replica's data to a file before the replica is deleted or overwritten, because no other copy may exist.
 //!
-//! The replica stops serving while it waits for its export. There are three cases:
+//! Writing that file is an **export**. The replica stops serving while it waits for its export. There are three cases:
 //!
 //! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
 //!    is exported, and is deleted.
-//! 2. The replica is in **conflict**: it has met a **rival**, a peer with a different history of the same group. It stops until
-//!    `Leave` is called, and then proceeds as in case 1.
+//! 2. The replica is in **conflict**: a peer, its **rival**, has a different history of the same group. The replica stops until an
+//!    operator calls `Leave`, and then proceeds as in case 1.
 //! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
 //!    It is exported, and then follows its group again.
 //!
-//! An embedded engine may have no exports. It then keeps the replica until `Leave` is called in cases 1 and 2, and skips the export
-//! in case 3.
-//!
-//! A [`Withdrawal`] is the reason why a replica with intact data does not serve. `Kept` means that an export is pending.
+//! An application that embeds the engine may not support exports. The replica then stays until `Leave` is called in cases 1 and 2,
+//! and continues without an export in case 3.
 
 use bytes::Bytes;
 
@@ -27,8 +25,11 @@ use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Handles a quorum's confirmation that the group continues without this replica. The replica is deleted, but is exported first
-    /// if it may hold the last copy of a write. A witness (a voter without data) never does.
+    /// Handles a quorum's confirmation that the group continues without this replica. `reported_membership` is the membership that
+    /// the peers have reported.
+    ///
+    /// The replica is deleted, but is exported first if it may hold the last copy of a write. A witness (a voter without data) is
+    /// never exported.
     pub(super) fn delete_or_keep_for_export(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -41,7 +42,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Schedules the replica's deletion for the next turn.
+    /// Schedules the replica's deletion for the next turn (iteration of the shard's loop).
     pub(super) fn schedule_deletion(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -54,10 +55,11 @@ impl<P, R> Replica<P, R> {
 
     /// Stops the replica, and lists it for export. It is deleted afterwards.
     fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
+        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means that it is kept for an export.
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         self.stop_serving(turn, Withdrawal::Kept);
-        // The node's control plane exports the groups in this set.
+        // The server polls this set, and writes the files.
         turn.supervision.unexported.lock().insert(self.group);
         self.mark_dirty(turn);
         turn.out.wants_turn = true;
@@ -90,8 +92,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles `Leave` for a replica that cannot ask its group, because it is in conflict or awaits an export. Returns false for
-    /// any other replica.
+    /// Handles `Leave` for a replica that cannot ask its group for removal, because it is in conflict or awaits an export. Returns
+    /// false for any other replica.
     pub(super) fn leave_through_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
             let reported_membership = self.raft.rival_membership();
@@ -108,10 +110,9 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Updates the replica when a conflict starts or ends. On a node without exports, also deletes a replica that `Leave` has
-    /// released.
+    /// Stops the replica when a conflict starts, and updates its reported error when the conflict ends. On a node without exports,
+    /// also deletes a replica that waits for its export, once `Leave` has been called.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
-        // `after_export` returns a membership only while the replica waits for its export and deletion.
         if let Some(reported_membership) = self.raft.after_export() {
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
@@ -123,14 +124,15 @@ impl<P, R> Replica<P, R> {
         } else if self.withdrawal() == Some(Withdrawal::Conflict)
             && self.is_uncounted_or_rejoining()
         {
-            // The conflict has ended, but the replica must still rejoin.
+            // The conflict has ended, but the replica still cannot serve: it must first be deleted and join its group again.
             self.stop_serving(turn, self.withdrawal_during_rejoin());
         }
     }
 
-    /// Stops serving because of a conflict. A replica without client data is deleted and joins the rival's history, if allowed.
+    /// Stops serving because of a conflict. A replica without client data is then deleted and adopts its rival's history, if the
+    /// node is configured to rejoin automatically.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        // `Uncounted` means a wiped disk: the replica has no client data, and a rival has recorded another data directory.
+        // If this node's disk was wiped, the reported reason is that the group no longer counts the replica as a member.
         let reason = if self.raft.rivals_show_disk_was_wiped() {
             Withdrawal::Uncounted
         } else {

@@ -1,5 +1,6 @@
-//! Reads log entries that are no longer in memory, without blocking the shard's thread. The **core** is a replica's Raft state
-//! machine.
+//! Reads log entries that are no longer in memory, without blocking the shard's thread.
+//!
+//! A replica's Raft state machine, its **core**, may need such entries for a lagging peer, or to apply them:
 //!
 //! ```text
 //! the core needs entries ─▶ a Fetch is queued ─▶ TurnEffects::fetches ─▶ a reader thread calls Log::read
@@ -35,7 +36,8 @@ pub struct Fetch {
     pub max_bytes: usize,
     /// A sequence number, so that a late result is not mistaken for that of a newer request.
     number: u64,
-    /// The log's count of truncations and snapshot installations at the time of the request.
+    /// The number of truncations and snapshot installations in the group's log so far. The result is stale once that number
+    /// changes.
     rewrites: u64,
 }
 

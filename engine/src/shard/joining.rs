@@ -1,11 +1,12 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
-//! The shard is the event loop that drives each replica's Raft state machine, the **core**. It tells the core to join or leave
-//! with a [`Wish`], and the core sends the requests to the leader. The waiting callers are kept in the replica's `transitions`.
+//! A request is passed to the replica's Raft state machine, the **core**, as a [`Wish`]. The core then asks the leader. Meanwhile
+//! the callers wait in the replica's `transitions`, which hold the state of its unfinished operations.
 //!
-//! A replica that its group cannot trust is deleted, and a new one then rejoins automatically. This happens in two cases:
+//! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
+//! This happens in two cases:
 //!
-//! - A **quarantined** replica has lost log entries that it may have acknowledged. The core's `is_lost` reports this.
+//! - A **quarantined** replica may have lost a vote or an acknowledged entry. The core's `is_lost` reports this.
 //! - An **uncounted** replica runs on a different data directory from the one that its group has recorded ([`super::rejoining`]).
 
 use super::replica::Replica;
@@ -42,7 +43,8 @@ impl Rejoin {
         }
     }
 
-    /// Returns the role and address to store in the log. Only an uncounted replica stores them.
+    /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an uncounted replica stores
+    /// them.
     pub(super) fn member_to_store(&self) -> Option<&Member> {
         self.leave_callers.as_ref().map(|_| &self.desired_member)
     }
@@ -93,7 +95,7 @@ impl<P, R> Replica<P, R> {
         (!is_alone && !has_other_voter).then_some(LeaveError::LastVoter)
     }
 
-    /// Returns the desired membership of a quarantined replica: its former role and address, if they are known.
+    /// Returns a request to join with the former role and address, if the replica is quarantined and knows them.
     pub(super) fn desired_after_quarantine(&self) -> Option<Wish> {
         let members = &self.raft.membership().members;
         let desired_member = members.get(&self.raft.node());
@@ -105,7 +107,7 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        // A replica that has diverged from its group cannot ask it for removal. It exports its data to a file, and is then deleted.
+        // A replica whose history conflicts with its group's cannot ask for removal. It saves its data to a file, and is deleted.
         if self.leave_through_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn);
@@ -251,8 +253,10 @@ impl<P, R> Shard<P, R> {
         Ok(own_member.clone())
     }
 
-    /// Creates a replica that waits for the group's state. It inherits the term and vote of this node's earlier replica, if any.
-    /// It also inherits the index of the membership that removed that replica, so that no older membership can remove it.
+    /// Creates a replica that waits for the group's state. If this node had an earlier replica, the new one inherits its term and
+    /// vote.
+    ///
+    /// It also inherits the index of the membership that removed the earlier replica, so that no older membership can remove it.
     pub(super) fn create_joining(
         &mut self,
         group: GroupId,
@@ -262,7 +266,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        membership.drop_history_summary(); // the summary describes another replica's log
+        membership.drop_history_summary(); // that field describes the log of the replica that reported the membership
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,

@@ -1,7 +1,7 @@
 //! Puts committed configuration changes into effect, stores the new membership, and responds to the callers.
 //!
-//! A shard runs the Raft logic (the *core*) of many replicas in one loop. Each iteration of that loop is a *turn*. A separate
-//! worker, the *apply stage*, applies committed entries to the state machine.
+//! The code runs in a shard's event loop, and one iteration of that loop is a *turn*. Each replica has a *core*, which is its Raft
+//! logic. A separate worker, the *apply stage*, applies committed entries to the state machine.
 //!
 //! A change takes effect just before it is applied, not when it is appended. The steps are:
 //! 1. The core returns the committed entry. The shard holds it and all later entries back from the apply stage.
@@ -12,7 +12,7 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! A replica's `Transitions` hold the state of these steps. They are allocated only while they are needed.
+//! The state of these steps is in the replica's `transitions`, which are allocated only while they are needed.
 
 use super::replica::Replica;
 use super::transitions::Transitions;
@@ -98,8 +98,8 @@ impl<P, R> Replica<P, R> {
 
     /// Submits committed blocks to the apply stage, or holds them back if a change is pending (step 1).
     ///
-    /// A *witness* is a voter without state, and is sent entries without payloads (headers only). Such entries at a replica with
-    /// data show that the group has made it a witness.
+    /// A *witness* is a voter without state, and receives only the headers of entries. If a replica with data receives such
+    /// entries, the group has made it a witness, and the replica abandons its state.
     pub(super) fn submit_committed(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
         let Some(last_index) = blocks.last().map(Block::last) else {
             return;
@@ -181,7 +181,7 @@ impl<P, R> Replica<P, R> {
             }
         }
         self.refuse_reads_as_witness(turn);
-        // The leader appends an empty command in place of a change that it refuses. Check all submitted entries for those.
+        // A change that the leader has refused appears as an empty command. Any entry submitted so far may be such a command.
         let last_index = self.submitted_index;
         if self.raft.membership().index == old_index {
             self.release_held_apply_tasks(turn);
@@ -207,7 +207,7 @@ impl<P, R> Replica<P, R> {
     /// Updates the peer addresses and the leadership counts after a membership change.
     pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
-        self.update_spread(turn); // the counts by which leaderships are balanced across nodes
+        self.update_spread(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }
@@ -251,10 +251,11 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Records the index at which the leader has appended a change. Returns a change whose caller must get its response now:
-    /// - An earlier change that waited at the same index.
-    /// - This change, if the replica has already passed its index. Its entry was then submitted to the apply stage, or was put into
-    ///   effect by [`Self::reconfigure_without_state`], before the leader's response arrived.
+    /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
+    ///
+    /// Returns a change whose caller must get its response now. There are two cases:
+    /// - Another change was waiting at the same index. That change is returned.
+    /// - The leader's response is late, and this replica has already processed the entry at that index. This change is returned.
     pub(super) fn record_appended_change(
         &mut self,
         index: Index,

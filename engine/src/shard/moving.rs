@@ -1,5 +1,8 @@
-//! Moves a group from an overloaded shard to another shard of the same node. A shard is an event loop that runs many groups, and a
-//! turn is one iteration of that loop. Each shard has an apply stage, which is the worker that applies its committed entries.
+//! Moves a group from an overloaded shard to another shard of the same node.
+//!
+//! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That
+//! worker keeps each group's **apply state** ([`Place`]): its last applied entry and its waiting proposals. The apply state moves
+//! with the group, in three steps:
 //!
 //! ```text
 //! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
@@ -10,8 +13,6 @@
 //!
 //! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
 //! inputs that still arrive for the group.
-//!
-//! A group's **apply state** ([`Place`]) is its last applied entry and its waiting proposals.
 
 use std::collections::BTreeSet;
 
@@ -64,8 +65,7 @@ impl<P, R> Moved<P, R> {
     }
 }
 
-/// The recent load of a replica. Each applied entry counts as one unit, and so does each time that the shard collects the replica's
-/// output.
+/// The recent load of a replica, in units of work. One unit is an applied entry, or one collection of the replica's output.
 #[derive(Debug, Default)]
 pub(super) struct RecentLoad {
     /// The number of the current window.
@@ -105,8 +105,8 @@ fn window(tick: u64) -> u32 {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether the replica is a healthy member without work that ties it to this shard. An idle replica whose timers are suspended
-    /// (`is_resting`) does not move, because it could miss the notification that its leader is down.
+    /// Whether the replica is a healthy member without work that ties it to this shard. A resting replica, which is idle and has
+    /// suspended its timers, does not move. It could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
         self.has_applied_current_membership()
             && self.snapshots.running_tasks() == 0
@@ -189,8 +189,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Moves the group whose load is closest to the target, which is given in thousandths of this shard's load. A group with 7/4
-    /// of the target or more is excluded, because it would only overload the destination.
+    /// Moves the group whose load is closest to the target, which is given in thousandths of this shard's load. A group with 1.75
+    /// times the target or more is excluded, because it would only overload the destination.
     pub(super) fn move_group_by_load(&mut self, to: u32, target_permille: u32) {
         let tick = self.turn.ticks;
         let group_loads = self.groups.iter();
@@ -225,7 +225,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.refused.extend(unknown);
     }
 
-    /// Completes the move, cancels it, or keeps waiting for the group's last write. Called at the end of a turn.
+    /// Completes the move, cancels it, or keeps waiting for the group's last write. Called in each iteration of the loop.
     pub(super) fn advance_move(&mut self) {
         let Some(mut moving) = self.moving.take_if(|moving| moving.apply_state.is_some()) else {
             return;
@@ -309,6 +309,7 @@ impl<P, R> Shard<P, R> {
         turn.running_transfers.extend(running_transfers);
         turn.clocks.add_moved(group);
         replica.maybe_request_leadership(turn);
+        // `fenced` is set if a fatal error has stopped this shard. The arriving replica then stops too.
         if let Some(error) = turn.fenced.clone() {
             replica.fence(turn, &error);
             self.fail_waiting_proposals(apply_state);
@@ -346,8 +347,10 @@ impl<P, R> Shard<P, R> {
                 for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks the replica to suspend its election timer. A `PeerDown` for the sender could overtake a
-                        // forwarded `Rest`, and the replica would never notice that its leader is dead. `WakeUp` declines it.
+                        // `Rest` asks a follower to suspend its election timer. It is declined with `WakeUp`. Otherwise:
+                        // 1. The leader dies after it has sent `Rest`.
+                        // 2. The `PeerDown` input overtakes the forwarded `Rest`.
+                        // 3. The follower suspends its timer, and never notices that its leader is dead.
                         self.turn
                             .out
                             .send

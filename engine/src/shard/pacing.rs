@@ -1,13 +1,15 @@
 //! Delays the proposals of a busy group, so that it does not slow down the other groups of its node.
 //!
 //! All groups share the log's writes, the connections and the apply worker, and each of these works in FIFO order. Only the leader
-//! sees all proposals of a group before they enter those queues, so the leader delays them. This is *pacing*. A proposal is held
-//! back if other groups have recently written on the node, and its own group has more than `append_bytes / 4` of unapplied bytes.
+//! sees all proposals of a group before they enter those queues, so the leader delays them. This is *pacing*.
+//!
+//! A proposal is held back if other groups have recently written on the node, and its own group has many unapplied bytes. The
+//! threshold is a quarter of the size limit of one append message (`append_bytes`).
 //!
 //! - Held proposals keep their order. To Raft they look like delayed messages, so safety is unaffected.
 //! - Pacing refuses no proposal.
 //! - On a slow link or disk, pacing would only add latency. It therefore pauses for a group that makes too little progress.
-//! - Held bytes count as uncommitted, for both the group's limit and the node's.
+//! - Held bytes count towards the limits on uncommitted bytes, both the group's and the node's.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;

@@ -15,8 +15,9 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this multiple of the snapshot threshold, plus the largest state size among the groups with a backlog. That state
-/// size covers the log's growth during a snapshot transfer, provided that the network is faster than the write rate.
+/// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog.
+///
+/// The added size covers the log's growth while that state is sent, provided that the network is faster than the write rate.
 const BUDGET_IN_THRESHOLDS: u64 = 8;
 /// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
 /// a quarter of the snapshot threshold.
@@ -52,7 +53,7 @@ impl Backlog {
     }
 }
 
-/// The backlogs that all shards have reported, and the node's disk space and transfer slots for snapshots.
+/// The resources that a node spends on lagging peers: backlogs, disk space, and snapshot files.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerBudget {

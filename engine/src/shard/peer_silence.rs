@@ -1,8 +1,8 @@
 //! Detects peers that have sent nothing for an election timeout.
 //!
-//! The follower of an idle group is quiesced: it receives no ticks. It relies on this module to detect a silent leader
-//! (`raft/extensions/quiescence.rs`). Connected nodes ping each other periodically, so a live peer's count of received frames keeps
-//! rising. The transport's interface calls these counts "pulses".
+//! The follower of an idle group receives no ticks and no heartbeats (`raft/extensions/quiescence.rs`). It relies on this module to
+//! detect a dead leader. Connected nodes ping each other periodically, so the number of frames received from a live peer keeps
+//! rising. The transport calls these numbers "pulses".
 //!
 //! Silence is measured in ticks, and a pause of this process counts as one tick. A node therefore does not mistake its own pause
 //! for the silence of its peers.

@@ -4,7 +4,7 @@
 //! prefer it. A node that leads too many groups **offers** some of these leaderships to other voters.
 //!
 //! A node runs its groups on several event loops, called shards. They share one [`Spread`], which counts the groups that the node
-//! leads and sets a limit for that number.
+//! leads. It also computes the node's **limit**, the number of groups that the node should lead at most.
 //!
 //! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing.
 
@@ -39,8 +39,8 @@ pub(super) struct LeadershipRequests {
 impl<P, R> Replica<P, R> {
     /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
-        // Tick 0 means that no request is scheduled. `misses_leadership` is true for a preferred leader that should lead and does
-        // not. If it is false, the call below only cancels the scheduled request.
+        // A request that is already scheduled (its tick is not 0) keeps its delay. If this node should no longer ask for the
+        // leadership (`misses_leadership` is false), the call only cancels that request.
         if self.leadership_request_tick == 0 || !self.raft.misses_leadership() {
             self.schedule_leadership_request(turn, 0);
         }
@@ -61,8 +61,8 @@ impl<P, R> Replica<P, R> {
         });
         let mut spread = turn.spread.lock();
         spread.set(self.group, leadable);
-        // A leadership that arrived without a request, for example by an operator's transfer, is not offered to other nodes. That
-        // restriction ends when the former leader can no longer lead the group.
+        // A leadership that an operator has moved here is not offered to other nodes, and neither is any other unrequested one.
+        // This rule ends when the former leader can no longer lead the group.
         spread.allow_offer_unless_voter(self.group, |former_leader| {
             configuration.may_lead(former_leader)
         });
@@ -201,7 +201,7 @@ impl<P, R> Shard<P, R> {
             }
             replica.raft.forget_hand_over(); // clears the record of the leadership transfer
             replica.update_spread(turn);
-            replica.schedule_leadership_request(turn, 0);
+            replica.schedule_leadership_request(turn, 0); // no failed attempts yet
         }
     }
 }

@@ -32,7 +32,7 @@ impl<P, R> Shard<P, R> {
         };
         if checked.is_ok() {
             self.with_replica(group, |replica, turn| {
-                replica.clear_outcast(turn); // ends this replica's exclusion by an earlier recovery, if any
+                replica.clear_outcast(turn); // an earlier recovery may have excluded and stopped this replica
                 replica.step(turn, Input::Recover(survivors));
             });
         }

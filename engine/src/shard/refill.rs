@@ -1,17 +1,16 @@
 //! Repairs a replica whose state is damaged or whose log cannot be read.
 //!
-//! If the state fails at an entry, the replica tries these remedies in order. It goes to the next one if the state fails again
-//! without getting past that entry.
+//! The **apply stage**, the worker that applies committed entries, reports when the state machine fails at an entry. The replica
+//! then tries these remedies in order. It goes to the next one if the state fails again without getting past that entry.
 //! 1. It restores its own snapshot, and replays its log.
 //! 2. It gets a snapshot from a peer.
 //! 3. It waits, and then starts again at step 1. The wait doubles in each round. A new round also starts if no snapshot arrives.
 //!
 //! The replica serves no requests during a repair, and leads only while no other member can. Other groups are unaffected.
 //!
-//! An unreadable entry that is already applied is compacted once a snapshot covers it. If the entry is not applied yet, a snapshot
-//! that covers it replaces the state. That is the replica's own snapshot if possible, and a peer's otherwise.
-//!
-//! The **apply stage** is the worker that applies committed entries. A **witness** is a voter without entry payloads or state.
+//! The repair of an unreadable log entry depends on whether the entry is applied:
+//! - An applied entry is compacted once a snapshot covers it.
+//! - Otherwise the state is restored from a snapshot that covers the entry: the replica's own if possible, or else a peer's.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -153,10 +152,11 @@ impl<P, R> Replica<P, R> {
     /// If a snapshot is already replacing the state, the failure concerns the old state, and the group just resumes. No entry is
     /// submitted to the apply stage before the new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
-        // For a witness, the report concerns the state that the replica had before it became one.
+        // A witness is a voter without entry payloads or state. For a witness, the report concerns the state that it had earlier.
         if self.is_witness || self.awaits_state() {
             if self.raft.log().is_state_missing() {
-                // So far, the core may know only of an unreadable entry, which a leader can overwrite. Report the failed state too.
+                // Raft may know only of an unreadable entry, which a leader can overwrite. It must learn that the state has failed
+                // too. `None` means that the new state must come from a peer.
                 self.step(turn, Input::StateLost(None));
             }
             turn.out.apply.push(ApplyTask::Resume(self.group));
@@ -233,10 +233,10 @@ impl<P, R> Replica<P, R> {
         self.stop_serving(turn, error);
     }
 
-    /// Abandons the state of a member that was removed and re-added as a witness before its replica was deleted. Its leader no
-    /// longer sends it payloads. Otherwise:
-    /// 1. It applies the entries before that change without their commands.
-    /// 2. It serves a wrong state.
+    /// Abandons the state of a replica that has become a witness. This happens if the group removes a member and adds it again as a
+    /// witness, before the replica is deleted.
+    ///
+    /// The leader then sends it entries without payloads. If the replica applied those, it would serve a wrong state.
     pub(super) fn abandon_state_as_new_witness(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().held_apply_tasks = None;
         self.step(turn, Input::StateLost(None));

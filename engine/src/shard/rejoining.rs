@@ -6,20 +6,11 @@
 //! ```text
 //! uncounted ─▶ deleted ─▶ asks to join ─▶ the leader removes the former incarnation ─▶ learner ─▶ its desired role
 //! ```
-//! The replica serves nothing until the last step. Meanwhile it stores its desired role and address with its metadata in the log.
-//! Otherwise:
-//! 1. The node restarts while it is a learner.
-//! 2. No caller requests its promotion.
-//! 3. The group permanently has one voter too few.
+//! The replica serves nothing until the last step. It stores its desired role and address in the log, so that the rejoin continues
+//! after a restart. Otherwise a node that restarts as a learner would never be promoted, and the group would lack a voter.
 //!
 //! By default, the replica requests the role and address that its group has recorded. A `Join` call can name others, and a
-//! `Bootstrap` call can name a new address. The shard passes that role and address to the Raft core as a [`Wish`], and the core
-//! sends the join requests.
-//!
-//! A rejoin must not replace a **twin**: another running process with the same node id (`transport/src/twin.rs`).
-//! - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
-//! - If a twin responds there, the node does not ask.
-//! - If a twin has responded earlier and is silent now, it may just be restarting. The node then asks only during a `Join` call.
+//! `Bootstrap` call can name a new address. The Raft core receives them as a [`Wish`], and sends the join requests.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -35,7 +26,7 @@ use crate::state_machine::Withdrawal;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// The policy for a replica that its group does not count.
+/// The policy for an uncounted replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Uncounted {
     /// The replica rejoins automatically.
@@ -59,8 +50,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts a rejoin if the core has detected that its disk was rolled back to an older state. The group first removes the
-    /// replica (`raft/extensions/quarantine.rs`). The remaining steps are those of an uncounted replica.
+    /// Starts a rejoin if the core has detected that the disk was rolled back to an older state. The group first removes the
+    /// replica (`raft/extensions/quarantine.rs`). The remaining steps are the same as for an uncounted replica.
     pub(super) fn rejoin_if_rolled_back(&mut self, turn: &mut Turn<P, R>) {
         if let Some(desired_member) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
@@ -90,8 +81,8 @@ impl<P, R> Replica<P, R> {
 
     /// Handles a peer's request to join.
     ///
-    /// A leader pauses before it replaces a peer's incarnation, so that the peer has time to detect a twin. The peer's check covers
-    /// all its groups. `skip_repeat_interval` therefore ends the pause if another group has already accepted the new incarnation.
+    /// A leader waits before it replaces a peer's incarnation. The peer uses that time to check that no other process runs with its
+    /// node id. One check covers all groups, so the wait is skipped if another group has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -179,8 +170,14 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Checks whether this outgoing message asks to replace this node's former incarnation. If so, returns the address to check for
-    /// a twin, and whether a `Join` call is waiting.
+    /// Returns the address to check for a twin, if this outgoing message asks to replace this node's former incarnation. The flag
+    /// tells whether a `Join` call is waiting.
+    ///
+    /// A **twin** is another running process with the same node id (`transport/src/twin.rs`). A rejoin must not replace it:
+    /// - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
+    /// - If a twin responds there, the node does not ask.
+    /// - If a twin has responded earlier and is silent now, it may just be restarting. The node then asks only during a `Join`
+    ///   call.
     pub(crate) fn address_to_check_for_twin(
         &self,
         envelope: &Envelope,

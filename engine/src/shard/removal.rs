@@ -1,19 +1,16 @@
 //! Deletes a replica: its log entries, its state and its snapshots.
 //!
-//! 1. The shard drops the replica's Raft core, and fails its waiting requests.
+//! 1. The shard (the event loop that runs the replica) drops the replica from memory, and fails its waiting requests.
 //! 2. The log removes the group, but keeps its term, its vote and its last membership.
 //! 3. When that write is durable, the apply worker finishes the group's pending tasks, and deletes the state and the snapshots.
 //! 4. The callers of `Leave` get their responses.
 //!
-//! The group cannot be created here again before step 4, because late completions for the old replica would count for the new
-//! one. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining data.
+//! The group cannot be created here again before step 4. Otherwise the result of an old write or task could be taken for a result
+//! of the new replica. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining
+//! data.
 //!
-//! A replica is deleted when it leaves its group. Two further cases need extra steps:
-//!
-//! - The replica *rejoins* after the deletion if its data cannot be trusted. It is then either *uncounted* (its data directory is
-//!   not the one that the group has recorded) or *quarantined* (it may have lost a vote or an acknowledged entry).
-//! - An *outcast* is a replica that was excluded when its group recovered from a loss of quorum. A node with a control plane
-//!   *exports* it before the deletion, which saves its data to a file ([`super::exports`]).
+//! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
+//! after a disk was replaced. A new, empty replica then *rejoins* the group after step 4.
 
 use std::sync::Arc;
 
@@ -37,11 +34,11 @@ use crate::types::{GroupId, HardState, Index, Term};
 pub(super) struct Removing {
     /// Callers that wait for the deletion.
     pub leave_callers: Vec<LeaveReply>,
-    /// The rejoin that follows the deletion of a quarantined or uncounted replica ([`super::joining`]).
+    /// The rejoin that follows the deletion, if any.
     rejoin: Option<Rejoin>,
     /// The hard state and the membership that outlive the replica.
     retained: (HardState, Membership),
-    /// Whether the replica was quarantined. It may then have voted or stored data, even if its term is zero.
+    /// Whether the replica was quarantined, because it may have lost a vote or an entry. A term of zero then proves nothing.
     was_quarantined: bool,
     /// Whether the removal from the log is durable.
     is_durable: bool,
@@ -51,7 +48,7 @@ pub(super) struct Removing {
     pub has_deletion_failed: bool,
 }
 
-/// The pending deletions of snapshots that arrived for a group without a replica here.
+/// The pending deletions of a group's orphan snapshots. An orphan is a snapshot that arrived while the group had no replica here.
 #[derive(Default)]
 pub(super) struct OrphanSnapshots {
     count: u32,
@@ -68,7 +65,9 @@ impl Removing {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Stops the replica as an outcast. It stays until the control plane has exported it.
+    /// Stops the replica as an *outcast*: a replica that was left out when an operator recovered its group from a loss of quorum.
+    ///
+    /// An outcast may hold the last copy of a write. It is therefore deleted only after the node has exported its data to a file.
     pub(super) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
@@ -138,7 +137,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Stops a replica that is about to be exported and discarded.
+    /// Stops a replica as an outcast. The caller then exports its data to a file, and calls [`Self::discard`].
     #[doc(hidden)]
     pub fn cast_out(&mut self, group: GroupId) {
         self.with_replica(group, Replica::stop_as_outcast);
@@ -164,7 +163,7 @@ impl<P, R> Shard<P, R> {
             || self.turn.supervision.is_outcast(group)
     }
 
-    /// The phase of this node's replica of a group, or `None` if the node has no record of one.
+    /// Returns the lifecycle phase of this node's replica of a group, or `None` if the node has no record of one.
     pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
         let is_deleting = self.turn.scheduled_removals.contains_key(&group)
             || self.removing.contains_key(&group)
@@ -204,10 +203,10 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Starts to delete the replicas that the previous turn has scheduled for deletion.
+    /// Starts to delete the replicas that were scheduled for deletion in the previous turn (iteration of the shard's loop).
     pub(super) fn start_scheduled_removals(&mut self) {
         if self.turn.fenced.is_some() {
-            return;
+            return; // a fatal error has stopped the shard
         }
         let scheduled = std::mem::take(&mut self.turn.scheduled_removals);
         if scheduled.is_empty() {
@@ -279,13 +278,13 @@ impl<P, R> Shard<P, R> {
         for group in groups {
             if let Some(removing) = self.removing.get_mut(&group) {
                 removing.is_durable = true;
-                self.delete_state(group);
+                self.maybe_delete_state(group);
             }
         }
     }
 
     /// Runs step 3 once the removal is durable, and the replica's snapshot tasks have ended.
-    fn delete_state(&mut self, group: GroupId) {
+    fn maybe_delete_state(&mut self, group: GroupId) {
         let removing = self.removing.get(&group);
         if removing.is_some_and(|removing| removing.is_durable && removing.running_tasks == 0) {
             self.turn.out.apply.push(ApplyTask::Remove(group));
@@ -302,7 +301,8 @@ impl<P, R> Shard<P, R> {
             return false;
         };
         match done {
-            // A save, flush or restore has ended. Its result no longer matters.
+            // A save or a restore has ended. The deletion waits for these tasks, but ignores their results.
+            // `Kept` is a save without a file. `Unsound` is a failed save. `NotTaken` and `Lost` are failed restores.
             SnapshotDone::Saved { .. }
             | SnapshotDone::Kept { .. }
             | SnapshotDone::NotSaved
@@ -312,19 +312,21 @@ impl<P, R> Shard<P, R> {
             | SnapshotDone::NotTaken(..)
             | SnapshotDone::Lost(_) => {
                 removing.running_tasks = removing.running_tasks.saturating_sub(1);
-                self.delete_state(group);
+                self.maybe_delete_state(group);
             }
+            // Step 3 has deleted the state and the snapshots.
             SnapshotDone::Removed(removed) => {
                 self.turn.emit_snapshots_deleted(group, removed);
                 self.finish_removal(group);
             }
+            // Step 3 has failed.
             SnapshotDone::NotRemoved => {
                 removing.has_deletion_failed = true;
                 let leave_callers = removing.leave_callers.drain(..); // the replica is already removed from the log
                 let responses = leave_callers.map(|reply| Answer::Leave(reply, Ok(())));
                 self.turn.out.answers.extend(responses);
             }
-            // The deletion does not wait for these tasks.
+            // The deletion does not wait for the verification of a file, or for the deletion of orphan snapshots.
             SnapshotDone::Verified | SnapshotDone::Unusable(_) | SnapshotDone::Forgotten => {}
         }
         true
@@ -353,14 +355,15 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Responds to a peer that asks whether it is still a member of a group that this node has left. The response has the last
-    /// membership known here, because this node may be the only one that the peer can reach.
+    /// Tells a peer that it was removed from a group that this node has left too, if the peer asks for the membership. This node
+    /// may be the only one that the peer can reach.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
         let Some((hard_state, membership)) = self.left.get(&envelope.group) else {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // After a cancelled join, the stored membership is the caller's list, which was never committed.
+        // A cancelled join leaves a record too. That record holds the members that the `Join` call named, including this node. The
+        // group never committed that list, so it does not prove that the peer was removed.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -380,7 +383,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Fails the callers that wait for a deletion or a rejoin. The shard calls this when it is fenced (stopped by a log failure).
+    /// Fails the callers that wait for a deletion or a rejoin, because a log failure has fenced (permanently stopped) the shard.
     pub(super) fn fence_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
             let leave_callers = removing.leave_callers.drain(..);
@@ -399,7 +402,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.answers.extend(fenced);
     }
 
-    /// Adds this turn's removals to the batch.
+    /// Adds the pending writes of step 2 to the next batch of log writes.
     pub(super) fn take_removals(
         &mut self,
         batch: &mut BatchInFlight,

@@ -1,8 +1,9 @@
-//! A replica: the Raft core of one group on this node, and the state that its shard (event loop) keeps for it.
+//! A replica of one group on this node: its Raft state machine (the **core**), and the state that its shard (event loop) keeps for
+//! it.
 //!
 //! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
 //! (one iteration of the shard's loop), [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to
-//! the turn's batch, and its other effects to the [`Turn`].
+//! the turn's batch of log writes, and its other effects to the [`Turn`].
 //!
 //! Committed entries go to the **apply stage**, the worker that runs the state machine. [`crate::raft::lifecycle`] describes the
 //! phases of a replica, from joining to removal.
@@ -82,7 +83,7 @@ pub(super) struct Replica<P, R> {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // The core may ask for an export, which saves its data to a file before a leader overwrites it (see `exports.rs`).
+        // This lets the core ask for its data to be saved to a file before a leader overwrites it (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -120,7 +121,7 @@ impl<P, R> Replica<P, R> {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// Returns all phases that currently apply. A witness has no state to restore, so `Refilling` (waiting for one) is omitted.
+    /// Returns all phases that currently apply. `Refilling` means waiting for a snapshot. It never applies to a witness.
     fn phases(&self) -> impl Iterator<Item = Phase> {
         let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
         self.raft.phases().filter(applies)
@@ -222,7 +223,8 @@ impl<P, R> Replica<P, R> {
         let mut effects = self.take_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
-        // The description is the replica's metadata in the log. It also stores the role with which a replica rejoins, if any.
+        // The description is the replica's metadata in the log. A replica that is rejoining its group stores its desired role
+        // there.
         let has_description_changed = self.raft.take_description_changed();
         let meta = has_description_changed
             .then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
@@ -250,7 +252,7 @@ impl<P, R> Replica<P, R> {
         self.reconfigure_without_state(turn);
         self.transitions
             .take_if(|transitions| transitions.is_finished());
-        // The sweep periodically releases the entries, files and disk reservations that are no longer needed.
+        // A periodic sweep releases the entries, files and disk reservations that the replica no longer needs.
         if self.needs_sweep(turn) {
             turn.groups_to_sweep.insert(self.group);
         }
@@ -262,7 +264,7 @@ impl<P, R> Replica<P, R> {
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, 0);
         self.cache_usage = CacheUsage::default();
-        (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, false);
+        (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, false); // no bytes, and not waiting
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
@@ -288,7 +290,7 @@ impl<P, R> Replica<P, R> {
         out.answers.extend(changes.map(AppendedChange::into_answer));
     }
 
-    /// Fences the replica after the node's log has failed: fails all waiting requests, and notifies the peers.
+    /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
     pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());
@@ -300,7 +302,7 @@ impl<P, R> Replica<P, R> {
         let leave_callers =
             leave_callers.map(|reply| Answer::Leave(reply, Err(LeaveError::Fenced(fenced()))));
         out.answers.extend(join_callers.chain(leave_callers));
-        out.send.extend(self.raft.last_call()); // wakes quiesced peers, so that they stop relying on this node
+        out.send.extend(self.raft.last_call()); // these messages wake idle peers, so that they stop relying on this node
         out.events.push(GroupEvent::LeaderUpdated {
             group: self.group,
             term: self.raft.term(),
@@ -334,7 +336,7 @@ impl<P, R> Replica<P, R> {
             .raft
             .take_effects_buffer(&mut source)
             .unwrap_or_default();
-        // `has_more` is true if further committed entries are ready for the apply stage.
+        // The core reports its bytes in the apply stage, and whether more committed entries are ready to follow.
         let (applying_bytes, has_more) = self.raft.at_apply();
         let waits_for_budget = has_more && !has_capacity;
         (turn.apply_budget).update_usage(
@@ -361,7 +363,7 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
-            self.update_spread(turn); // the node's count of leaderships, by which leaders are balanced
+            self.update_spread(turn);
             if leader.is_some() {
                 self.retry_reads_at_new_leader(turn);
                 self.maybe_request_leadership(turn);
@@ -385,7 +387,8 @@ impl<P, R> Replica<P, R> {
         } else if let Some(membership) = removed_by {
             self.delete_or_keep_for_export(turn, *membership);
         }
-        // Continue an automatic rejoin, the handling of conflicting logs, and an export, if one is due.
+        // The next three calls do nothing for a healthy member. They handle a wiped disk, a log that conflicts with a peer's, and
+        // data that must be saved to a file before it is overwritten.
         self.advance_rejoin(turn);
         self.check_conflict_and_leave(turn);
         self.request_export(turn);

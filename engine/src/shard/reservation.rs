@@ -1,7 +1,7 @@
 //! The transfer slot and the disk space that a replica reserves before it writes a snapshot file.
 //!
-//! Each peer has a limited number of **slots**, which bounds the snapshot files that wait to be sent to it. The node's
-//! [space account](crate::space) tracks the free disk space. Its `book` method reserves some, and returns a [`Claim`] for it.
+//! Each peer has a limited number of **slots**, which bounds the snapshot files that wait to be sent to it. Disk space is reserved
+//! in the node's [space account](crate::space), which tracks the free space.
 //!
 //! ```text
 //! a peer needs a file ─▶ reserve a slot for that peer ─▶ reserve disk space ─▶ write ─▶ send ─▶ release the slot
@@ -88,6 +88,7 @@ impl<P, R> Replica<P, R> {
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.snapshot_bytes)(self.group);
+        // `book` reserves the space, and returns a `Claim` that represents the reservation.
         let result = turn.peer_budget.account.book(self.group, purpose, bytes);
         self.reservation.lacks_space = result.is_err();
         self.reservation.disk_space = result.ok();

@@ -8,9 +8,6 @@
 //! The entries that are kept only for peers are the group's **backlog**. A **sweep** visits the replicas that retain data, about
 //! once a second, and deletes what is no longer needed. It does not wake idle groups.
 //!
-//! A new snapshot file is a **loan** from the node's [account of free disk space](crate::space): the account treats its bytes as
-//! free, and can demand the file's deletion when it needs them. A file that stays permanently must stop being a loan.
-//!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
 use std::collections::BTreeSet;
@@ -55,15 +52,16 @@ pub(super) struct Retention {
     idle_sweeps: u32,
     /// Whether a peer was sent a snapshot, and has not caught up yet.
     follows_snapshot: bool,
-    /// Whether the space account may still count a file as a loan.
-    has_loan: bool,
+    /// Whether a file may still be a **loan** from the node's [account of free disk space](crate::space). A new snapshot file
+    /// starts as a loan: the account treats its bytes as free, and demands its deletion when it needs them.
+    may_be_loan: bool,
 }
 
 impl Retention {
     /// Records that a snapshot file was found, written, received or requested.
     pub fn on_file_used(&mut self, index: Index) {
         self.last_file = self.last_file.max(index);
-        self.has_loan = self.last_file > Index::ZERO;
+        self.may_be_loan = self.last_file > Index::ZERO;
         self.idle_sweeps = 0;
     }
 
@@ -71,7 +69,7 @@ impl Retention {
     pub fn on_files_deleted(&mut self, first_kept: Index) {
         if self.last_file < first_kept {
             self.last_file = Index::ZERO;
-            self.has_loan = false;
+            self.may_be_loan = false;
         }
     }
 
@@ -104,7 +102,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn needs_sweep(&self, turn: &Turn<P, R>) -> bool {
         self.has_backlog()
             || self.retention.follows_snapshot
-            || self.retention.has_loan
+            || self.retention.may_be_loan
             // `reservation` holds the disk space and the transfer slot for the next snapshot file.
             || self.reservation.needs_sweep()
             || self.has_unneeded_file(turn)
@@ -192,7 +190,7 @@ impl<P, R> Replica<P, R> {
     /// 3. Damage to this replica's state can no longer be repaired.
     fn other_voter_has_state(&self, index: Index) -> bool {
         let raft = &self.raft;
-        // On a follower, the leader has the state. A leader needs a voter with data that lags 0 entries behind `index`.
+        // On a follower, the leader has the state. A leader looks for a voter with data that has reached `index` (a lag of 0).
         let mut peers = raft.progress();
         raft.leader().is_some_and(|leader| leader != raft.node())
             || peers.any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_near(index, 0))
@@ -204,10 +202,11 @@ impl<P, R> Replica<P, R> {
         self.pass_skipped_ticks(turn.ticks);
         self.compact_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
-        // A file whose peer keeps refusing it does not count as in use while another snapshot waits for disk space.
-        let yields_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
+        // A file that its peer keeps refusing does not count as in use while another snapshot waits for disk space.
+        let must_free_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
+        // The argument of `live_peer_needs_snapshot` is the number of election timeouts within which the peer must have responded.
         let is_file_in_use =
-            (self.live_peer_needs_snapshot(1) && !yields_space) || self.awaits_state();
+            (self.live_peer_needs_snapshot(1) && !must_free_space) || self.awaits_state();
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
@@ -225,8 +224,8 @@ impl<P, R> Replica<P, R> {
     /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is needed for something else.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, last) = (self.raft.log(), self.retention.last_file);
-        // A file ahead of the state may still be installed. A file may also hold a membership that is not durable in the log yet,
-        // because a write of the replica's metadata (its description) is pending.
+        // A file that is ahead of the state may still be installed. During a write of the replica's metadata (its description), a
+        // file may hold the only durable copy of the membership.
         if last > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
@@ -241,13 +240,13 @@ impl<P, R> Replica<P, R> {
             // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
             is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(last))
         } else if self.has_unneeded_file(turn) {
-            self.save_fallback(turn); // a new snapshot replaces both the uninstalled file and the replica's own
+            self.save_fallback(turn); // writes a new file, which replaces both the uninstalled file and the replica's own
             false
-        } else if self.retention.has_loan && !idle.is_zero() {
-            // The replica needs the file to repair its own state. `settle` ends the loan if the disk has enough space, and the file
-            // then stays. Otherwise the file is deleted after the grace period.
-            self.retention.has_loan = !account.settle(self.group);
-            self.retention.has_loan && idle >= sweep.grace
+        } else if self.retention.may_be_loan && !idle.is_zero() {
+            // The replica needs the file to repair its own state, so the file should stop being a loan. If the disk has too little
+            // space for that, the file is deleted after the grace period.
+            self.retention.may_be_loan = !account.settle(self.group);
+            self.retention.may_be_loan && idle >= sweep.grace
         } else {
             // An outdated file is deleted only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
@@ -287,7 +286,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let turn = &mut self.turn;
-        // `wants_spares` is true if free space is low, or if a request for space was refused since the previous sweep.
+        // Space counts as low if little is free, or if a request for space was refused since the previous sweep.
         let is_space_low = turn
             .peer_budget
             .account

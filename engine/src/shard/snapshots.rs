@@ -1,19 +1,16 @@
 //! Decides when a replica creates a snapshot and compacts its log, and installs the snapshots that a leader sends.
 //!
-//! A state machine that persists its own state usually needs only a **flush** before compaction, and no snapshot file. If its
-//! state becomes corrupt, a peer sends a snapshot. A group's only replica with data has no such peer. That replica therefore still
-//! writes a snapshot file, its **fallback**, from which it can rebuild its state.
+//! The log can be compacted once the state is durable. A state machine that persists its own state only has to **flush** it, and
+//! needs no snapshot file. If that state becomes corrupt, a peer sends a snapshot. A replica may have no peer with data, however.
+//! It then still writes a snapshot file, its **fallback**, from which it can rebuild its state.
 //!
 //! ```text
 //! enough entries are applied ─▶ a snapshot file is written, or the state is flushed ─▶ the log is compacted
 //! a peer needs compacted entries ─▶ a snapshot is created, unless one is recent enough ─▶ it is sent
-//! a snapshot arrives ─▶ the core accepts it ─▶ the log durably restarts after its last entry ─▶ the state is restored
+//! a snapshot arrives ─▶ Raft accepts it ─▶ the log is durably reset to continue after it ─▶ the state is restored
 //! ```
-//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while the core has a membership
-//! change that the state machine has not reached.
-//!
-//! The **core** is the replica's Raft state machine. The **apply stage** is the worker that applies committed entries. A
-//! **witness** is a voter without entry payloads or state. A **turn** is one iteration of the shard's event loop.
+//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while Raft has a membership change
+//! that the state machine has not reached.
 
 use super::fetches::Fetches;
 use super::membership::{AppendedChange, changed_nodes};
@@ -44,7 +41,7 @@ pub(super) struct Snapshots {
     is_save_running: bool,
     /// The first tick in which a snapshot may be created.
     paused_until: u64,
-    /// The bytes submitted to the apply stage since the last snapshot or flush.
+    /// The bytes submitted to the apply stage (the worker that applies committed entries) since the last snapshot or flush.
     bytes_since_save: u64,
     /// The index before which the most recent flush task deletes the snapshot files.
     deletes_before: Index,
@@ -101,14 +98,15 @@ impl Snapshots {
     }
 }
 
-/// Supplies the core with stored entries and snapshots.
+/// Supplies the core (the replica's Raft state machine) with stored entries and snapshots.
 pub(super) struct ReplicaSource<'a> {
     pub group: GroupId,
     /// The log's count of truncations and snapshot installations, by which stale reads are detected.
     pub rewrites: u64,
     pub fetches: &'a mut Fetches,
     pub snapshots: &'a mut Snapshots,
-    /// Whether the replica needs payloads, because it is not a witness. An entry without its payload then counts as damaged.
+    /// Whether the replica needs payloads. Only a witness, a voter without state, does not. A missing payload then counts as
+    /// damage.
     pub needs_data: bool,
 }
 
@@ -166,7 +164,7 @@ impl<P, R> Replica<P, R> {
     /// the only way to repair its state.
     pub(super) fn has_other_data_voter(&self) -> bool {
         let configuration = self.raft.configuration();
-        // Both voter sets of a joint configuration count. A voter may lead unless it is a witness.
+        // The halves are the two voter sets of a joint configuration. `may_lead` is true for each voter except a witness.
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
     }
@@ -268,8 +266,8 @@ impl<P, R> Replica<P, R> {
     /// 3. No deletion or compaction shortens it.
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // `floor` is the free space below which work of a priority is refused. Client writes (`Puts`) have a lower floor than
-        // optional files (`Spare`). The disk counts as almost full below the higher floor.
+        // An account's `floor` is the free space below which it refuses work of a priority. `Puts` are client writes, and `Spare`
+        // files are optional, so their floor is higher. The disk counts as almost full below the higher floor.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
             self.flush(turn, self.next_compacted_index());
@@ -439,7 +437,7 @@ impl<P, R> Replica<P, R> {
         let end =
             Index((index.0).saturating_sub(retained_entries.unwrap_or(turn.config.retain_entries)));
         self.compact_when_unneeded(turn, end);
-        self.mark_dirty(turn); // the turn must collect this replica's effects
+        self.mark_dirty(turn); // the shard must collect this replica's effects
         self.compact_unreadable(turn);
     }
 
@@ -587,7 +585,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that restarts the log.
+    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that resets the log.
     /// Apply tasks and membership changes that are pending from before the snapshot are dropped.
     pub(super) fn on_install(
         &mut self,
@@ -609,14 +607,14 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_answer));
-        // The stored metadata keeps the role and address with which the replica would rejoin its group automatically.
+        // A replica that is rejoining its group must keep its desired role and address in the new metadata.
         write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }
 
-    /// Starts to restore the state from a snapshot. The log must already have restarted durably after that snapshot.
+    /// Starts to restore the state from a snapshot. The log must already be durably reset to continue after that snapshot.
     pub(super) fn restore_state(&mut self, turn: &mut Turn<P, R>, snapshot: Snapshot) {
         if self.snapshots.is_restoring {
             self.snapshots.restore_next = Some(snapshot); // even a witness waits for the running restore

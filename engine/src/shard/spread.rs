@@ -1,8 +1,9 @@
 //! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards of a node share one [`Spread`].
 //!
 //! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
-//! the leaders unevenly distributed. A node above its limit therefore **offers** leaderships to voters that are below their
-//! own limits. It makes one **round** of offers per election timeout. A voter accepts an offer by requesting the leadership.
+//! the leaders unevenly distributed. Each node therefore has a **limit**, which is slightly above its fair share of leaderships.
+//! A node above its limit **offers** leaderships to other voters, in one **round** per election timeout. A voter that is below its
+//! own limit accepts an offer by requesting the leadership.
 //!
 //! The transfers terminate, because a leadership moves only to a node below its limit, or to a preferred leader that never offers
 //! that group. Nodes that run an earlier release ignore offers, and make none.
@@ -18,7 +19,7 @@ const FIXED_POINT_ONE: u64 = 720_720;
 const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
-/// The maximum number of offers after an idle round, in which nothing changed. It is low because each offer wakes an idle group.
+/// The maximum number of offers after an idle round, in which no count changed. It is low because each offer wakes its group.
 const MAX_IDLE_OFFERS: usize = 4;
 /// After this many idle rounds in a row, only one round in this many makes offers.
 const IDLE_ROUNDS: u64 = 16;
@@ -58,7 +59,7 @@ pub(super) struct Spread {
     /// This round's offers that no shard has taken yet.
     offers: Vec<GroupId>,
     /// The id of the group that was offered last. The next round continues after it.
-    last_offer: u32,
+    last_offered_group: u32,
     round: u64,
     /// The last round in which the counts, or the set of groups that may be offered, have changed.
     last_change_round: u64,
@@ -154,7 +155,7 @@ impl Spread {
             .retain(|_, request_round| self.round - *request_round < PENDING_REQUEST_ROUNDS);
         let limit = self.limit();
         let counted_leaderships = self.led_count.saturating_sub(self.unrequested.len());
-        let last = GroupId(self.last_offer);
+        let last = GroupId(self.last_offered_group);
         let later = self.leadable_groups.range((Excluded(last), Unbounded));
         self.offers = (later.chain(self.leadable_groups.range(..=last)))
             .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))
@@ -163,7 +164,7 @@ impl Spread {
             .map(|(group, _)| *group)
             .take(counted_leaderships.saturating_sub(limit).min(max_offers))
             .collect();
-        self.last_offer = self.offers.last().unwrap_or(&last).0;
+        self.last_offered_group = self.offers.last().unwrap_or(&last).0;
     }
 
     /// Takes this round's offers for the groups of the calling shard.

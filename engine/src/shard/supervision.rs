@@ -2,10 +2,9 @@
 //!
 //! The **control plane** is the part of a server that manages its groups. It stores its own data in Raft groups too.
 //!
-//! An operator can recover a group that has lost its quorum by shrinking it to the surviving members. A replica that was left out
-//! is an **outcast**. It may hold the last copy of a write, so the node keeps it until it is **exported**: saved to a file.
-//!
-//! A node with a control plane does this, and so does a server in etcd mode. Other nodes leave this state at its default.
+//! Most of this state concerns replicas that must be deleted, but may hold the last copy of a write. The node keeps such a replica
+//! until it is **exported**: saved to a file. A node with a control plane exports replicas, and so does a server in etcd mode.
+//! Other nodes leave this state at its default.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -23,7 +22,7 @@ pub struct Supervision {
     pub(super) writers: super::pacing::Writers,
     /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
     first_control_group: OnceLock<GroupId>,
-    /// The groups whose local replica is an outcast.
+    /// The groups whose local replica is an **outcast**: an operator left it out when recovering the group from a loss of quorum.
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
     /// Replicas other than outcasts that wait for an export ([`super::exports`]).
     pub(super) unexported: Mutex<BTreeSet<GroupId>>,
@@ -32,7 +31,7 @@ pub struct Supervision {
 }
 
 impl Supervision {
-    /// Records that the node has a control plane. The control plane's groups have the id `first_control_group` and all higher ids.
+    /// Records that the node has a control plane, whose own groups have the ids from `first_control_group` upwards.
     pub fn begin(&self, first_control_group: GroupId) {
         self.first_control_group.get_or_init(|| first_control_group);
     }

@@ -58,7 +58,7 @@ pub(super) struct Turn<P, R> {
     pub is_over_uncommitted_budget: bool,
     /// Whether several groups have written to the log recently. A leader then delays the proposals of a busy group.
     pub log_sharing: LogSharing,
-    /// The error that has stopped the shard permanently. It then acknowledges and serves nothing.
+    /// The error that has fenced (permanently stopped) the shard. The shard then acknowledges and serves nothing.
     pub fenced: Option<LogError>,
     /// The next request number. It starts at a random value, so that a response to a request from before a restart is not
     /// mistaken for a response to a new one.
@@ -124,7 +124,7 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            // Only durable entries may be applied. The other rule needs a blocking log write, and a shard never blocks on the log.
+            // Only durable entries may be applied. Applying others would need a blocking log write, and a shard never blocks.
             limits: Arc::new(Limits {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits
