@@ -10,8 +10,8 @@
 //! A pre-vote tests whether an election could be won, without raising any term (thesis §9.6). A replica that returns from a
 //! partition therefore cannot depose a working leader.
 //!
-//! Two special cases appear below. A *joining* replica is a new member that still waits for the group's state. In a *quorum
-//! recovery*, a group has lost its quorum, and an operator names the *survivors* that continue without the other members.
+//! Two additions to Raft appear below. A *joining* replica is a new member that has not received the group's state yet. A *quorum
+//! recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the *survivors*).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +27,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote already waits for a disk write. The vote counts only when that write is durable. A
-    /// pre-vote stores nothing, so it waits for the earlier writes.
+    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. A pre-vote
+    /// stores nothing, so it counts when all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -62,7 +62,7 @@ impl Group {
         if self.limits.pre_vote {
             self.become_pre_candidate();
         } else {
-            self.become_candidate(false);
+            self.become_candidate(/* transfer */ false);
         }
     }
 
@@ -74,7 +74,7 @@ impl Group {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
             && !self.is_uncounted() // the group knows this node with another data directory, so its disk was replaced or wiped
-            && !self.defers_to_rivals() // peers have a different history of this group, and theirs takes precedence
+            && !self.defers_to_rivals() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_change)
             && self.hard_state.term < Term(u64::MAX)
@@ -87,7 +87,7 @@ impl Group {
 
     /// Whether this replica is a voter with data, and has a usable state.
     pub(super) fn may_lead(&self) -> bool {
-        // The lifecycle phase limits who may lead. A replica without a usable state may lead if no other member wins in time.
+        // A replica that has lost its state campaigns only as a last resort, after the other members have had time to win.
         let is_allowed = match self.phase().rights().leads {
             Leads::Never => false,
             Leads::AsLastResort => self.may_campaign_without_state(),
@@ -101,7 +101,7 @@ impl Group {
         if self.leader.is_some() {
             self.set_leader(None);
         }
-        self.request_votes(false);
+        self.request_votes(/* transfer */ false);
     }
 
     /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
@@ -209,7 +209,7 @@ impl Group {
 
     /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
     ///
-    /// The first two checks restrict a replica that may have lost data or is still joining. The third is the paper's.
+    /// The first two checks restrict a replica whose disk was wiped, or that is still joining. The third is Raft §5.4.1.
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
             && self.accepts_candidate_configuration(candidate, request.configuration)
@@ -218,8 +218,8 @@ impl Group {
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
-    /// A joining replica lacks the log, so it compares with its *barrier*: a committed entry that the group has reported to it.
-    /// The barrier's term matters too, because a quorum recovery may have reused its index.
+    /// A joining replica has no log. It uses its *barrier* instead, which is a committed entry that the group has reported to it.
+    /// The barrier's term is compared too, because a quorum recovery may have put another entry at the same index.
     fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
@@ -227,8 +227,8 @@ impl Group {
 
     /// Exchanges missing information with a candidate that this replica has refused.
     ///
-    /// A joining replica asks for its barrier, because the candidate may be its only contact with the group. A non-voter sends its
-    /// commit index if it has applied a configuration change that the candidate has not.
+    /// A joining replica asks for its barrier, because the candidate may be its only contact with the group. A replica that has
+    /// lost its vote by a configuration change sends its commit index, if the candidate has not applied that change.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
             self.request_barrier([candidate]);
@@ -245,7 +245,7 @@ impl Group {
     }
 
     /// Counts a granted pre-vote, which has the term of the planned election: one above the current term.
-    pub(super) fn on_pre_vote_response_ahead(&mut self, from: NodeId, term: Term) {
+    pub(super) fn on_pre_vote_granted(&mut self, from: NodeId, term: Term) {
         if term == self.hard_state.term.next() {
             self.on_pre_vote_response(from, true);
         }
@@ -324,7 +324,7 @@ impl Group {
         let has_own_vote = candidate.votes.contains_key(&self.node);
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),
-            (VoteResult::Won, Role::PreCandidate(_)) => self.become_candidate(false),
+            (VoteResult::Won, Role::PreCandidate(_)) => self.become_candidate(/* transfer */ false),
             (VoteResult::Won, _) if has_own_vote => self.become_leader(),
             (VoteResult::Won | VoteResult::Pending, _) => {} // counted again with the next vote
         }

@@ -11,9 +11,7 @@
 //! 3. A new leader accepts a change only after applying an entry of its own term. This closes a gap in the thesis's algorithm for
 //!    single-server changes (Ongaro, raft-dev mailing list, 2015).
 //!
-//! A voter that is removed or demoted needs further rules, which `docs/internals/raft.md#configuration-changes` explains.
-//! Their code is in `Group::send_commit_notice`, `Group::accepts_candidate_configuration`, `Group::pending_change_commit_limit`
-//! (scenario `commit_behind_removal`) and `Leader::is_leaving` (scenario `removed_leader_votes`).
+//! The removal or demotion of a voter needs further rules. See `docs/internals/raft.md#configuration-changes`.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -32,7 +30,7 @@ use crate::types::{Index, NodeId};
 
 const ENCODING_VERSION: u8 = 2;
 /// The encoding version of a change that also carries [`ConfChange::formats`].
-const WITH_FORMATS: u8 = 3;
+const ENCODING_VERSION_WITH_FORMATS: u8 = 3;
 
 /// A change to one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -45,7 +43,7 @@ pub enum Change {
     Witness(NodeId),
     /// Removes the node.
     Remove(NodeId),
-    /// Keeps the member's role, and updates only its address, incarnation or command format.
+    /// Keeps the member's role. Only its address, or its entry in [`ConfChange::incarnations`] or [`ConfChange::formats`], changes.
     Update(NodeId),
 }
 
@@ -74,7 +72,7 @@ pub enum Transition {
     Explicit,
 }
 
-/// The content of a log entry that changes the membership. The default, empty change leaves a joint configuration.
+/// The content of a log entry that changes the membership. The default value is the empty change, which ends a joint configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConfChange {
     /// Whether and how the change uses a joint configuration.
@@ -132,7 +130,7 @@ impl ConfChange {
             && (self.changes.len() == 1 || self.changes.iter().all(is_update))
     }
 
-    /// Whether the change leaves a joint configuration.
+    /// Whether this is the empty change, which ends a joint configuration.
     pub fn leaves_joint(&self) -> bool {
         self.changes.is_empty() && self.transition == Transition::Auto
     }
@@ -144,7 +142,7 @@ impl ConfChange {
         out.put_u8(if self.formats.is_empty() {
             ENCODING_VERSION
         } else {
-            WITH_FORMATS
+            ENCODING_VERSION_WITH_FORMATS
         });
         out.put_u8(match self.transition {
             Transition::Auto => 0,
@@ -201,7 +199,7 @@ impl ConfChange {
         let incarnations = take_incarnations(bytes)?;
         let formats = match version {
             ENCODING_VERSION => BTreeMap::new(),
-            WITH_FORMATS => take_formats(bytes)?,
+            ENCODING_VERSION_WITH_FORMATS => take_formats(bytes)?,
             _ => return Err(MembershipError::Malformed),
         };
         if !bytes.is_empty() || changes.len() > 2 * MAX_MEMBERS {
@@ -253,8 +251,8 @@ impl Membership {
             self.enter_joint(change)?
         };
         next.index = index;
-        self.carry_incarnations(change, &mut next);
-        // The group's command format depends on the members that apply commands, which are all but the witnesses.
+        self.update_incarnations(change, &mut next);
+        // The group may use only a command format that all members with data support. Witnesses apply no commands.
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
         let has_data = |member: &Member| member.role != MemberRole::Witness;
         let data_members = next.members.iter().chain(outgoing);
@@ -267,7 +265,7 @@ impl Membership {
 
     /// Sets the incarnations of `next`. A member keeps its recorded incarnation while it is in the old or the new half of a joint
     /// configuration. A voter of the old half still votes, so it must keep the data directory that holds its earlier votes.
-    fn carry_incarnations(&self, change: &ConfChange, next: &mut Self) {
+    fn update_incarnations(&self, change: &ConfChange, next: &mut Self) {
         let is_outgoing_voter = |id: &NodeId| {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
             outgoing.is_some_and(|half| half.contains_key(id))

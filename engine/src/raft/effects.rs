@@ -1,7 +1,7 @@
 //! The interface between the Raft core and its driver: [`Input`] goes in, and [`Effects`] come out.
 //!
-//! The core performs no I/O. Its driver writes to the log, sends messages and runs the state machine (the **apply stage**).
-//! The driver reports each completion as a further input.
+//! The core performs no I/O. Its driver writes to the log, sends messages and runs the state machine. The driver reports each
+//! completion as a further input.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +28,8 @@ pub struct Snapshot {
 
 /// The storage from which the core reads entries and snapshots.
 pub trait Source {
-    /// Returns stored entries from `first` up to at most `last`, inclusive. The first block may exceed `max_bytes`, and further
-    /// blocks must fit into it.
+    /// Returns stored entries from `first` up to at most `last`, inclusive. A block is a run of consecutive entries. The total size
+    /// is at most `max_bytes`, except that the first block is returned whatever its size.
     ///
     /// An empty result means that a read is in progress. The driver calls [`super::Group::take_effects`] again when it completes.
     fn blocks(
@@ -73,8 +73,8 @@ pub enum SnapshotOutcome {
 pub enum Input {
     /// One tick of the logical clock has passed.
     Tick,
-    /// A reading of the monotonic clock. The driver takes it after the arrival of the requests that it passes in next.
-    /// Leases use it in place of ticks, because ticks stop while the process is paused.
+    /// A reading of the monotonic clock, for read leases. Ticks do not suffice, because they stop while the process is paused.
+    /// The driver must read the clock after the arrival of any request that it passes in after this input.
     Time(Moment),
     /// A message from a peer. Only its encoding has been validated.
     Message(Envelope),
@@ -102,14 +102,14 @@ pub enum Input {
     },
     /// The write with this number, and all before it, are on stable storage.
     Durable(u64),
-    /// The apply stage has reached this configuration change, which now takes effect.
+    /// The driver has reached this configuration change among the entries to apply. The change now takes effect.
     ConfChange(Index, Box<ConfChange>),
     /// The state machine has applied all entries up to this index, or has restored a snapshot with this index.
     Applied(Index),
-    /// The log may discard the entries up to this index. The core limits it to the applied index.
+    /// The log may discard the entries up to this index, or up to the applied index if that is lower.
     Compact(Index),
-    /// Sets this node's goal of joining or leaving the group. The replica repeats its request until it succeeds. `None` stops
-    /// the requests.
+    /// Makes this node ask to join or to leave the group. The replica repeats the request until it succeeds, or until the input
+    /// is `None`.
     Wish(Option<Wish>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
@@ -132,7 +132,7 @@ pub enum Input {
     Unreadable(Index),
     /// A snapshot transfer to this peer has ended.
     SnapshotSent(NodeId, SnapshotOutcome),
-    /// This peer's node is down. Messages in flight to it are lost, and the group has no leader if that peer led.
+    /// This peer's node is down, so messages in flight to it are lost. If it was the leader, the group now has none.
     PeerDown(NodeId),
 }
 
@@ -186,7 +186,7 @@ pub struct ReadOutcome {
     pub index: Result<Index, Refusal>,
 }
 
-/// The work that the core asks of its driver. The fields are in the order in which the driver (`Shard::turn`) handles them.
+/// The work that the core asks of its driver. The driver handles the fields in the order in which they are declared.
 #[must_use = "dropped effects are lost writes and lost messages"]
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -220,8 +220,8 @@ pub struct Effects {
     pub unreadable: Option<Index>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
-    /// Set when the replica has been removed from the group, to the membership that excludes it. The driver deletes the replica,
-    /// and keeps only its term, its vote and this membership.
+    /// The membership that excludes this replica, if it has been removed from the group. The driver deletes the replica, and keeps
+    /// only its term, its vote and this membership.
     pub left: Option<Box<Membership>>,
 }
 

@@ -26,7 +26,7 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // A joining replica has no log yet, and starts from a snapshot.
+            // A joining replica is new to the group. It has no log yet, and must start from a snapshot.
             self.lifecycle.on_leader_commit(commit);
             self.request_snapshot(from);
             return;
@@ -44,8 +44,8 @@ impl Group {
             self.reject_append(from, prev_index, prev_term);
             return;
         }
-        // `Room` is the free space of the node's log. Only a full log refuses entries. An overloaded one accepts them, because the
-        // leader would only send them again.
+        // A replica with a full disk refuses entries. One that is only overloaded accepts them, because the leader would just send
+        // them again.
         let has_space = self.driver.log_space != Room::Full || is_without_data(blocks);
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
@@ -92,12 +92,12 @@ impl Group {
         let mut end = (prev_index, prev_term);
         let is_contiguous = prev_index.0 < u64::MAX / 2
             && blocks.iter().all(|block| {
-                let follows = block.first() == end.0.next() && block.term() >= end.1;
+                let is_next = block.first() == end.0.next() && block.term() >= end.1;
                 end = (block.last(), block.term());
-                follows
+                is_next
             });
         if !is_contiguous || end.1 > self.hard_state.term {
-            tracing::warn!(group = %self.id, %prev_index, "append with a gap or a future term");
+            tracing::warn!(group = %self.id, %prev_index, "ignored an append with a gap or a future term");
             return false;
         }
         true
@@ -106,8 +106,9 @@ impl Group {
     /// Returns the highest index that a heartbeat may commit.
     ///
     /// The leader never sends a commit index above its match index for this follower, so the whole log is normally safe to commit.
-    /// But if this node has lost its disk, that match index describes the lost log. The group rules this out by recording the
-    /// node's *incarnation*, the id of its data directory. Until then, only entries that this leader's appends matched are safe.
+    /// If this node's disk was wiped, however, that match index describes the lost log. The group detects a wipe once it has
+    /// recorded the id of the node's data directory (its *incarnation*). Until then, only entries that an append of this leader
+    /// has matched are safe.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let (term, last) = self.matched;
         if self.is_own_incarnation_recorded() {
@@ -124,7 +125,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.on_leader_commit(Index::ZERO); // a joining replica records that a leader has contacted it
+        self.lifecycle.on_leader_commit(Index::ZERO); // zero records only that a leader has made contact
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_own_incarnation_recorded() {
@@ -139,16 +140,16 @@ impl Group {
         // The response need not wait for a write, because it only states that this replica knows no newer term. Reads stay safe:
         // a commit in a newer term needs durable acknowledgements from a quorum, and that quorum overlaps the one of any read.
         self.respond_to_heartbeat(from, read_round);
-        // A halted replica cannot apply entries at all, so it requests no snapshot.
+        // A replica that has lost its state needs a snapshot, unless its state machine has halted at an entry that it cannot apply.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         }
     }
 
-    /// Responds to a heartbeat. A joining replica responds only once it may count for a quorum
-    /// ([`super::extensions::barrier`]).
+    /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
+    /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With leases, the response is also a promise not to vote for an election timeout. After a restart, a replica keeps that
+    /// With read leases, the response is also a promise not to vote for an election timeout. After a restart, a replica keeps that
     /// promise only if it finds a stored term. A replica without durable entries therefore responds after its writes are durable.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
@@ -181,7 +182,7 @@ impl Group {
         self.election.elapsed = 0;
         self.election.leaderless_ticks = 0;
         self.quiescence.leader = None;
-        // Take over the leader's lineage, by which replicas detect a diverged copy of their group (`extensions/history.rs`).
+        // The replica copies the leader's record of which leaders wrote the log. Peers compare it to detect diverged logs.
         self.adopt_history(from);
         true
     }

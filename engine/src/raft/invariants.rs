@@ -25,7 +25,7 @@ impl Group {
                 "no change counts as followed before it is committed",
             ),
             (
-                // A quarantined replica (`is_lost`) has lost records on its disk, which may include its term.
+                // A replica that has lost records on its disk (`is_lost`) may have lost its term too.
                 log.last_term() <= term || self.is_lost(),
                 "no entry has a future term",
             ),
@@ -61,7 +61,7 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
-                // `uncounted_in` is set if the group knows this node with another data directory, as after a disk wipe.
+                // A replica is not counted as a member if the group knows its node with another data directory, as after a wipe.
                 !has_campaigned || (!self.is_joining() && self.uncounted_in().is_none()),
                 "only a counted member campaigns",
             ),

@@ -40,14 +40,14 @@ pub struct Leader {
     pub(super) reads: ReadRounds,
     /// Ticks since the election.
     pub(super) ticks: u64,
-    /// The incarnations (data directory ids) that peers have reported, and that the membership has not recorded yet.
+    /// The ids of the peers' data directories (incarnations) that the peers have reported, and the membership does not list yet.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. A peer that
-    /// has reached the older sample counts as up to date.
+    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. Appends to
+    /// witnesses wait only for the voters that have reached the older sample.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
-    /// The join request of a node whose disk was wiped. It waits until the node's former incarnation is removed from the group.
+    /// The join request of a node whose disk was wiped. It waits until the node's old membership has been removed.
     pub(super) pending_rejoin: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
@@ -71,7 +71,7 @@ pub struct Leader {
     pub(super) timeout_now_due: bool,
     /// Whether a `TimeoutNow` was sent in this term, whatever its outcome.
     pub(super) timeout_now_sent: bool,
-    /// The voter that was the first to acknowledge the last entry or read round.
+    /// The voter that was the first to acknowledge the last entry or heartbeat round. It is used to choose `spare`.
     pub(super) fastest_voter: Option<NodeId>,
     /// The follower that the current quorum does not need, and whose messages may therefore be delayed. See
     /// [`super::extensions::spare_follower`].
@@ -82,7 +82,7 @@ pub struct Leader {
     last_at_heartbeat: Index,
     /// The consecutive ticks for which appends have replaced heartbeats.
     skipped_heartbeat_ticks: u32,
-    /// The index and size of each unapplied proposal.
+    /// The index and size of each unapplied proposal. Their total size is limited, so each proposal reserves its bytes first.
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
     reserved_bytes: usize,
@@ -177,8 +177,8 @@ impl Leader {
 }
 
 impl Group {
-    /// Becomes the leader after winning an election. Also records a mark for the new term, by which replicas detect a diverged copy
-    /// of the group ([`super::extensions::lineage`]).
+    /// Becomes the leader after winning an election. The leader also draws a random number for its term, called the *term mark*.
+    /// Replicas compare these numbers to detect logs that have diverged ([`super::extensions::lineage`]).
     pub(super) fn become_leader(&mut self) {
         self.start_leading();
         self.create_term_mark();
@@ -234,7 +234,7 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
-        self.election.is_first_candidate = false;
+        self.election.campaigns_first = false;
         self.forget_hand_over(); // an earlier transfer no longer keeps this replica from requesting the leadership
         self.reset_election_timer();
         self.set_leader(Some(self.node));
@@ -249,20 +249,21 @@ impl Group {
         }
     }
 
-    /// Scans the entries from before the restart for configuration changes, if this replica needs to know them. The **kind** of
-    /// such an entry (command or configuration change) is unknown until then.
+    /// Scans the log for configuration changes after a restart, if this replica needs to know them. Until then, the kind of each
+    /// stored entry (command or configuration change) is unknown.
     ///
     /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need the scan too:
     ///
     /// - A replica that a peer has notified of its removal.
     /// - A replica that has lost its state and applies nothing, but may lead temporarily ([`super::extensions::refill`]).
-    /// - A leaderless voter that may have to report a committed index (a barrier) to a joiner ([`super::extensions::barrier`]).
-    pub(super) fn learn_kinds(&mut self, source: &mut dyn Source) {
+    /// - A voter that may have to answer a joining replica in place of a leader. A joining replica needs a committed index, its
+    ///   *barrier*, before it can vote ([`super::extensions::barrier`]).
+    pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unknown_kinds() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // A leader that is no voter cannot confirm a barrier either, while the quorum needs the joining replica.
+        // A leader without a vote cannot confirm a barrier while the quorum needs the joining replica, so it counts as no leader.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);
@@ -335,7 +336,7 @@ impl Group {
             self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
         // The periodic work of the extensions.
-        self.prune_lineage(); // drops the term marks that no member needs any more
+        self.prune_lineage();
         self.record_incarnations();
         self.maybe_leave_joint();
         self.advance_recovery();

@@ -1,8 +1,16 @@
 //! The lifecycle of a replica, from its creation to its deletion, as one state machine.
 //!
 //! The paper assumes that a server keeps its disk and its state machine. A replica here can lose either, and can leave its group
-//! and return. Its [`Phase`] says what it may do meanwhile. [`Phase::rights`] is the table of those rules, and
-//! [`Phase::may_become`] is the table of transitions. The variants of [`Phase`] explain the names in this diagram:
+//! and return. Its [`Phase`] says what it may do meanwhile.
+//!
+//! A new replica of a running group first asks for a committed index, its **barrier**. It becomes a member when it receives a
+//! snapshot that covers the barrier. The group then records the random id of the node's data directory, its **incarnation**.
+//! A wiped disk gets a new incarnation, so the replica on it must join again.
+//!
+//! A replica can also hold entries that its group lacks. For example, an operator may continue the group without it after a loss
+//! of quorum (a **quorum recovery**). Such a replica **exports** its data to a file before the data is deleted or overwritten.
+//!
+//! The variants of [`Phase`] explain the names in this diagram:
 //!
 //! ```text
 //!               bootstrap                                  a quorum confirms the removal
@@ -16,19 +24,8 @@
 //!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
 //! ```
 //!
-//! A new replica of a running group first asks for a committed index, its **barrier**. It becomes a member when it receives a
-//! snapshot that covers the barrier. The group records the member's **incarnation**, which is the random id of its node's data
-//! directory. A wiped disk gets a new incarnation, so the replica on it must join again.
-//!
-//! Two events can leave a replica with entries that its group lacks. A second bootstrap, or a restore of old disks, creates a
-//! second sequence of entries, called another **history**. A **quorum recovery** lets an operator continue a group without some
-//! of its members. In both cases an **export** saves the replica's data to a file before it is deleted or overwritten.
-//!
-//! The phase is not stored. It is computed from [`Lifecycle`], the log and the history, so it cannot disagree with them. The
-//! conditions of several phases can hold at once, such as a conflict and a missing state. The first matching variant of [`Phase`]
-//! then applies, and the replica serves clients only if all matching phases allow it.
-//!
-//! A replica keeps its rights while it is idle or moves to another shard (event loop), so these states are not phases.
+//! The phase is computed from the replica's state, and is not stored. The conditions of several phases can hold at once. The first
+//! matching variant of [`Phase`] then applies, and the replica serves clients only if all matching phases allow it.
 
 mod state;
 #[cfg(test)]
@@ -44,15 +41,15 @@ use crate::types::NodeId;
 /// The status of a replica. An earlier variant takes precedence over a later one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// The replica is deleted. Its shard keeps only the term, the vote and the last membership.
+    /// The replica is deleted. The node keeps only its term, its vote and its last membership.
     Left,
-    /// The shard deletes the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
+    /// The node is deleting the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
     Deleting,
     /// The group continues without the replica, and may lack some of its data. The replica has stopped until its export ends.
     Exporting,
     /// A quorum recovery has excluded the replica. It has stopped until its export ends, or until another recovery includes it.
     Outcast,
-    /// The replica may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
+    /// The replica's disk may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
     Quarantined,
     /// The replica joins automatically. It replaces one that was `Uncounted`, or whose disk was rolled back to an older copy.
     Rejoining,
@@ -64,11 +61,13 @@ pub(crate) enum Phase {
     Halted,
     /// The state machine's state is missing, or a snapshot is replacing it. The log, the term and the vote are intact.
     Refilling,
-    /// The replica has no leader, and members with another history of the group keep it from electing one.
+    /// The replica has no leader, and cannot elect one because the logs of other members have diverged from its own. That happens
+    /// if a group is bootstrapped twice, or restored from old disks.
     InConflict,
-    /// The replica is too far behind to compare its history with the leader's. It follows that leader after an export.
+    /// The replica is too far behind to check whether its log has diverged from the leader's. It exports its data, and then follows
+    /// that leader.
     Unverified,
-    /// A rejoining replica has its state, and waits for the role that its predecessor had.
+    /// A replica that has rejoined has received its state, and waits to get its former role back.
     AwaitingRole,
     /// The replica has its log and its state. Its role in the configuration decides the rest.
     Member,
@@ -119,7 +118,7 @@ pub(crate) enum Deletion {
 }
 
 impl Phase {
-    /// The table of rights.
+    /// Returns what a replica may do in this phase.
     #[rustfmt::skip]
     pub(crate) const fn rights(self) -> Rights {
         use Deletion::{AfterExport, AfterRemoval, Begun, OnRequest};
@@ -141,7 +140,7 @@ impl Phase {
         Rights { votes, leads, serves, deletion }
     }
 
-    /// The table of transitions. A phase that follows `Deleting` or `Left` belongs to a new replica.
+    /// Whether this phase may be followed by `next`. A phase that follows `Deleting` or `Left` belongs to a new replica.
     pub(crate) fn may_become(self, next: Self) -> bool {
         let is_new = matches!(next, Self::Joining | Self::Rejoining);
         let has_stopped = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
@@ -193,7 +192,7 @@ impl Group {
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// The part of the phase that the log stores. A restart derives the other parts again. `Standing::Lost` means quarantined.
+    /// Returns the part of the phase that is stored on disk. `Standing::Lost` corresponds to `Phase::Quarantined`.
     pub fn standing(&self) -> Standing {
         if self.is_lost() {
             Standing::Lost
@@ -216,8 +215,8 @@ impl Group {
 
     /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
-    /// That is the case after the first message from a leader. A witness (a voter without data) asks to join as soon as it has its
-    /// barrier, so it may be counted from then on. If it were deleted, its replacement might never get a barrier.
+    /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
+    /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm another one.
     pub fn is_counted(&self) -> bool {
         self.lifecycle.leader_commit().is_some()
             || (self.barrier_to_store().is_some() && !self.is_lost())
@@ -268,7 +267,7 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop(Some(stop));
-        // Two outcasts may be in conflict after a restart, because each has committed its whole log. The conflict ends here.
+        // Two outcasts may report diverged logs after a restart, because each has committed its whole log. That report is dropped.
         self.history.conflict = None;
     }
 

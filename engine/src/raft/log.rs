@@ -8,10 +8,8 @@
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
 //! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
 //!
-//! The **apply stage** runs the state machine on committed entries.
-//!
-//! After a restart, the **kinds** of the stored entries (command or configuration change) are unknown. The log scans those
-//! entries to find the pending configuration changes.
+//! A restart reads only the terms of the stored entries, so their **kinds** (command or configuration change) are unknown at first.
+//! [`RaftLog::learn_kinds`] scans those entries to find the pending configuration changes.
 //!
 //! # Invariants
 //!
@@ -47,8 +45,8 @@ pub enum ApplyRule {
     /// 3. After a crash, the state is ahead of the log.
     #[default]
     Durable,
-    /// The core may hand out the entry for applying in the same effects that write it. The caller must complete
-    /// [`super::effects::Effects::write`] before it applies the entry.
+    /// The entry may be returned in the same [`super::effects::Effects`] as the write that stores it. The caller must complete that
+    /// write before it applies the entry.
     WithWrite,
 }
 
@@ -59,7 +57,7 @@ pub struct CommittedConflict(pub Index);
 /// The payload size at which the staged entries are sealed into a block.
 const SEAL_BYTES: usize = 1 << 20;
 /// The size of one read in the scan for configuration changes.
-const READ_BYTES: usize = 1 << 20;
+const SCAN_READ_BYTES: usize = 1 << 20;
 
 /// The log of one replica. The [module documentation](self) describes its layout.
 #[derive(Debug)]
@@ -71,9 +69,9 @@ pub struct RaftLog {
     last: Index,
     durable: Index,
     commit: Index,
-    /// The last index that was handed to the apply stage.
+    /// The last index that was queued for the state machine.
     applying: Index,
-    /// The last index that the apply stage has reported as applied.
+    /// The last index that the state machine has reported as applied.
     applied: Index,
     cache: Cache,
     /// The size in bytes above which the cache is trimmed.
@@ -81,7 +79,7 @@ pub struct RaftLog {
     /// The entries that are not sealed into a block yet.
     staged: SmallVec<[(EntryKind, Bytes); 1]>,
     staged_bytes: usize,
-    /// The sealed blocks for the next write. The next three fields belong to that write too.
+    /// The sealed blocks for the next write. The next three fields are the truncation, compaction and snapshot for that write.
     unwritten: Vec<Block>,
     truncate_from: Option<Index>,
     compact_to: Option<Index>,
@@ -96,7 +94,7 @@ pub struct RaftLog {
     /// replica's votes and acknowledgements stay valid.
     unreadable: Index,
     apply_rule: ApplyRule,
-    /// The last index and the size of each batch at the apply stage.
+    /// The last index and the size of each batch that is queued for the state machine.
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in the `unscanned` range.
     conf_changes: VecDeque<(Index, ConfChange)>,
@@ -182,7 +180,7 @@ impl RaftLog {
         self.commit
     }
 
-    /// Returns the last index that was handed to the apply stage.
+    /// Returns the last index that was queued for the state machine.
     pub fn applying(&self) -> Index {
         self.applying
     }
@@ -247,7 +245,7 @@ impl RaftLog {
     /// index. A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
     pub fn accept(&mut self, blocks: &[Block]) -> Result<Option<Index>, CommittedConflict> {
         self.seal();
-        let Some(from) = blocks.iter().find_map(|block| self.first_new(block)) else {
+        let Some(from) = blocks.iter().find_map(|block| self.first_missing_index(block)) else {
             return Ok(None);
         };
         if from <= self.commit {
@@ -277,7 +275,7 @@ impl RaftLog {
     }
 
     /// Returns the first index in the block at which this log has no entry, or an entry of another term.
-    fn first_new(&self, block: &Block) -> Option<Index> {
+    fn first_missing_index(&self, block: &Block) -> Option<Index> {
         let mut at = block.first();
         while at <= block.last() {
             if at > self.compacted.0 && self.term(at) != Some(block.term()) {
@@ -367,7 +365,7 @@ impl RaftLog {
         let end = self.unscanned.1.min(self.last);
         while self.has_unknown_kinds() {
             let scanned = self.applied.max(self.compacted.0).max(self.unscanned.0);
-            let blocks = self.blocks(scanned.next(), end, READ_BYTES, source)?;
+            let blocks = self.blocks(scanned.next(), end, SCAN_READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the driver calls again when it completes
             };
@@ -492,13 +490,13 @@ impl RaftLog {
         self.rewrites
     }
 
-    /// Drops the oldest blocks while the cache exceeds its limit. Blocks stay until they are durable and handed to the apply stage.
+    /// Drops the oldest blocks while the cache exceeds its limit. Blocks stay until they are durable and queued for applying.
     fn trim_cache(&mut self) {
         let done = self.durable.min(self.applying);
         while self.cache.bytes() > self.cache_limit && self.cache.drop_first(done) {}
     }
 
-    /// Drops the cached entries up to `acknowledged` that are durable and handed to the apply stage.
+    /// Drops the cached entries up to `acknowledged` that are durable and queued for applying.
     /// Returns the bytes still cached.
     ///
     /// An idle group would otherwise keep its last entries in memory forever. Later reads use the storage layer's shared cache.
@@ -508,7 +506,7 @@ impl RaftLog {
         self.cache.bytes()
     }
 
-    /// Loads the start of the first cached block into the CPU cache.
+    /// Loads the start of the first cached block into the CPU cache, so that a later read does not stall.
     pub(super) fn prefetch(&self) {
         self.cache.prefetch();
     }

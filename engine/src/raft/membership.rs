@@ -46,7 +46,8 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id, which [`crate::compat::notes`] relies on.
+/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id. [`crate::compat::notes`] relies on that to
+/// hide additional data from earlier releases.
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
@@ -178,14 +179,14 @@ pub struct Membership {
     pub members: BTreeMap<NodeId, Member>,
     /// The outgoing half, if the configuration is joint.
     pub joint: Option<Joint>,
-    /// The log index of the change that produced this membership, or zero for the initial one. Conditional changes compare it.
+    /// The log index of the change that produced this membership, or zero for the initial one. It serves as a version number.
     pub index: Index,
     /// The incarnation of each member, which is the random id of its data directory, once a leader has recorded it.
     ///
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The versions of the command encoding that the members can apply. They determine the version that the group may use.
+    /// The versions of the state machine's commands that the members support. They determine the version that the group may use.
     pub formats: Formats,
 }
 
@@ -263,8 +264,8 @@ impl Membership {
             out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known);
         }
-        // Two optional items follow the rules of `compat/notes.rs`, so that earlier releases skip them: digests of the group's
-        // initial members (`founders`), and a summary of the log. Replicas compare them to detect a group that was created twice.
+        // Two optional items are added, in a form that earlier releases skip (`compat/notes.rs`). `founders` has digests of the
+        // initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -449,8 +450,7 @@ impl Configuration {
     }
 }
 
-/// The distinct memberships of the groups that one thread (a shard) runs. Thousands of groups often have the same one, so sharing
-/// saves memory.
+/// The distinct memberships of the groups on one thread. Thousands of groups often have the same one, so sharing saves memory.
 #[derive(Debug, Default)]
 pub(crate) struct SharedMemberships {
     memberships: Interner<Membership>,

@@ -14,7 +14,7 @@ use crate::block::Block;
 use crate::traits::PeerAddress;
 use crate::types::{GroupId, Index, NodeId, Term};
 
-/// The size of the length field that precedes each block or command in a frame.
+/// The size of the length field that precedes each block or command on the wire.
 const LENGTH_BYTES: usize = 4;
 
 /// A message with its group, sender, receiver and term (Raft §5.1).
@@ -61,7 +61,8 @@ pub enum Message {
         /// The term of that entry.
         last_term: Term,
     },
-    /// Appends entries after `prev_index` (Raft §5.3). Without blocks, it probes the log or carries a commit index.
+    /// Appends entries after `prev_index` (Raft §5.3). An append without entries only tests whether the logs match, or carries a
+    /// new commit index.
     AppendEntries {
         /// Index of the entry before the blocks.
         prev_index: Index,
@@ -69,12 +70,12 @@ pub enum Message {
         prev_term: Term,
         /// The leader's commit index.
         commit: Index,
-        /// The entries, contiguous from `prev_index + 1`.
+        /// The entries, contiguous from `prev_index + 1`. Each block is a run of entries of one term.
         blocks: Vec<Block>,
     },
     /// The response to [`Message::AppendEntries`]. Accepted entries are durable before it is sent.
     AppendEntriesResponse(AppendResponse),
-    /// Shows that the leader is alive (Raft §5.2). It is small, so that the transport can send those of many groups together.
+    /// Shows that the leader is alive (Raft §5.2). It is small, so that the transport can batch the heartbeats of many groups.
     Heartbeat {
         /// The leader's commit index, capped at the receiver's match index.
         commit: Index,
@@ -86,17 +87,17 @@ pub enum Message {
         /// The round of the heartbeat.
         read_round: u64,
     },
-    /// Quiesces an idle group: the leader sends no heartbeats for some time. See [`super::extensions::quiescence`].
+    /// Announces that the group is idle, and that the leader pauses its heartbeats. See [`super::extensions::quiescence`].
     Rest {
         /// The leader's commit index, which the receiver is known to hold.
         commit: Index,
-        /// The length of the quiescence, in the leader's ticks.
+        /// The length of the pause, in the leader's ticks.
         ticks: u32,
     },
     /// Replaces entries that the leader has compacted with a snapshot (Raft §7).
     ///
-    /// The message travels with the snapshot's file, and is delivered when that file is durable at the receiver. A witness stores
-    /// no state, so it receives the message without a file.
+    /// The message travels with the snapshot's file, and is delivered when that file is durable at the receiver. A witness (a voter
+    /// that stores no data) receives the message without a file.
     InstallSnapshot {
         /// The snapshot's metadata.
         snapshot: Snapshot,
@@ -108,8 +109,8 @@ pub enum Message {
         /// The voter that should lead.
         to: NodeId,
     },
-    /// Balances leaderships. From a follower, it asks the leader for a transfer. From the leader, it offers a transfer to the
-    /// receiver. See [`super::extensions::placement`].
+    /// Spreads the leaders of many groups over the nodes. From a follower, it asks the leader for a transfer. From the leader, it
+    /// offers a transfer to the receiver. See [`super::extensions::placement`].
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
@@ -146,7 +147,8 @@ pub enum Message {
         /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Asks whether the sender is still a member. It also wakes an idle (quiesced) receiver. See [`super::extensions::removal`].
+    /// Asks whether the sender is still a member. It also ends the pause after a [`Message::Rest`].
+    /// See [`super::extensions::removal`].
     AmIMember,
     /// Informs the receiver that it is no longer a member, in response to [`Message::AmIMember`]. The reported membership is
     /// durable before it is sent.
@@ -188,7 +190,7 @@ pub enum JoinRefusal {
     /// Another member has the same address.
     #[error("another member has this address")]
     AddressTaken,
-    /// The node has lost its disk, and was the group's last voter with data. The group needs a quorum recovery instead.
+    /// The node has lost its disk, and was the group's last voter with data. An operator must recover the group instead.
     #[error("the data that was lost here was that of the group's last voter")]
     LastVoter,
     /// The group accepts only nodes that a member has added. See [`super::Joins::Invited`].
@@ -305,7 +307,7 @@ impl Message {
     }
 }
 
-/// Returns the size of these blocks in a frame.
+/// Returns the size of these blocks on the wire.
 pub(super) fn blocks_bytes(blocks: &[Block]) -> usize {
     blocks
         .iter()
@@ -322,8 +324,8 @@ pub struct VoteRequest {
     pub last_term: Term,
     /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
-    /// The index of the last configuration change that the candidate has applied. It shows whether the candidate or the voter has
-    /// the newer record of the members' incarnations. See [`super::extensions::incarnation`].
+    /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped compares it with its
+    /// own, to decide whether it may vote. See [`super::extensions::incarnation`].
     pub configuration: Index,
 }
 

@@ -5,8 +5,8 @@
 //! entries in order. "Raft §" cites the extended Raft paper, and "thesis §" cites Ongaro's dissertation.
 //!
 //! The core has no clock, thread or I/O, and its caller seeds all randomness. Equal inputs therefore give equal effects.
-//! The caller is the **driver**, usually a [shard](crate::shard), which is an event loop over many groups. In each iteration,
-//! or **turn**, it passes inputs to [`Group::step`]. It then performs the work that [`Group::take_effects`] returns.
+//! The caller is the **driver**, usually a [shard](crate::shard), which is an event loop over many groups. In each iteration, it
+//! passes inputs to [`Group::step`]. It then performs the work that [`Group::take_effects`] returns.
 //!
 //! # Invariants
 //!
@@ -99,7 +99,7 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
-/// The election timeout of a group's preferred leader after a restart. It is short, but gives the peers time to start listening.
+/// The election timeout after a restart on the node that should preferably lead. It gives the peers just enough time to start.
 const RESTART_ELECTION_TICKS: std::ops::Range<u32> = 3..6;
 
 /// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
@@ -134,7 +134,7 @@ pub struct Group {
     // The state of the paper's Figure 2
     /// The term never falls, and the vote changes only with the term. The current commit index is in `log`.
     hard_state: HardState,
-    /// The last entry's term never exceeds the current term, except on a quarantined replica (see `lifecycle`).
+    /// The last entry's term never exceeds the current term, unless the disk has lost the stored term.
     log: RaftLog,
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
@@ -167,7 +167,7 @@ pub struct Group {
     effects: Option<Box<Effects>>,
 
     // Extensions
-    /// The state of joining, leaving and quarantine. A quarantined replica may have lost votes or entries.
+    /// The state of joining and leaving. A replica whose disk may have lost votes or entries is *quarantined* until it rejoins.
     lifecycle: Lifecycle,
     /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
@@ -175,7 +175,8 @@ pub struct Group {
     quiescence: Quiescence,
     /// The version of the state machine's commands that this node supports.
     format: NodeFormat,
-    /// The term in which this replica has transferred its leadership away, or zero. It does not request the leadership back.
+    /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask for
+    /// the leadership.
     transferred_in: Term,
     /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
@@ -193,7 +194,7 @@ struct Driver {
     now: Moment,
     /// Whether the node's log accepts new entries.
     log_space: Room,
-    /// The byte limit for this group's entries at the apply stage, which runs the state machine. Zero pauses applying.
+    /// The byte limit for this group's entries that are queued for the state machine. Zero pauses applying.
     apply_bytes: usize,
 }
 
@@ -218,8 +219,8 @@ impl Group {
             is_witness,
             mut membership,
         } = description;
-        // A joining replica waits for a snapshot that covers a committed index, its barrier. A quarantined replica
-        // (`Standing::Lost`) may have lost a vote or an entry, and must leave its group and join again.
+        // A joining replica has learned a committed index from its group, its *barrier*, and waits for a snapshot that covers it.
+        // `Standing::Lost` is the stored mark of a quarantined replica.
         let barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
@@ -269,7 +270,7 @@ impl Group {
                 } else {
                     0
                 },
-                is_first_candidate: first_candidate,
+                campaigns_first: first_candidate,
                 ..ElectionTimer::default()
             },
             writes: Writes {
@@ -356,7 +357,7 @@ impl Group {
         self.driver.log_space = room;
     }
 
-    /// Sets whether the apply stage, which runs the state machine, accepts more entries of this group.
+    /// Sets whether the state machine's queue accepts more entries of this group.
     pub fn set_may_apply(&mut self, may_apply: bool) {
         self.driver.apply_bytes = if may_apply {
             self.limits.apply_bytes
@@ -365,7 +366,7 @@ impl Group {
         };
     }
 
-    /// Returns the bytes queued at the apply stage, and whether more committed entries fit into this group's own limit.
+    /// Returns the bytes queued for the state machine, and whether more committed entries fit into this group's own limit.
     pub fn at_apply(&self) -> (usize, bool) {
         let has_more = self.log.has_committed(self.limits.apply_bytes);
         (self.log.at_apply_bytes(), has_more)
@@ -377,7 +378,7 @@ impl Group {
             .map_or_else(Effects::default, |all| *all)
     }
 
-    /// Reuses an emptied result of [`Self::take_effects_buffer`], unless effects are already pending. This saves an allocation.
+    /// Takes `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
     pub(crate) fn reuse_effects(&mut self, spare: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
             self.effects = spare.take();
@@ -390,7 +391,7 @@ impl Group {
             self.log.applied() <= self.log.commit(),
             "only committed entries are applied"
         );
-        self.learn_kinds(source); // scans the entries from before a restart for configuration changes
+        self.scan_for_conf_changes(source);
         self.send_appends(source);
         self.hard_state.commit = self.log.commit();
         self.queue_write();
@@ -483,8 +484,8 @@ impl Group {
 
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
-        // Entries from before a restart have unknown kinds until they are scanned or applied. Any of them may be a configuration
-        // change, so a leader commits nothing meanwhile.
+        // After a restart, any entry that was neither scanned nor applied may be a configuration change: its kind is unknown.
+        // A leader commits nothing while such entries exist.
         let had_unknown_kinds = self.log.has_unknown_kinds();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
@@ -498,7 +499,7 @@ impl Group {
             self.maybe_commit(); // the entries of unknown kind may all be applied now
         }
         self.maybe_leave_joint();
-        self.add_wiped_node_again(); // follows the removal of that node's former incarnation
+        self.add_wiped_node_again(); // a node whose disk was wiped is removed first, and that change may be applied now
         self.advance_recovery(); // continues an operator's recovery from a lost quorum
     }
 
@@ -592,7 +593,7 @@ impl Group {
         self.effects().send.push(envelope);
     }
 
-    /// Sends a message once all of this group's writes up to this turn are durable (thesis §3.8).
+    /// Sends a message once all of this group's writes so far, including the next one, are durable (thesis §3.8).
     fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
         let envelope = self.envelope(to, self.hard_state.term, rpc);
         self.effects().send_when_durable.push(envelope);

@@ -113,7 +113,7 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // The log now continues with the leader's entries, so the replica adopts the leader's record of terms (see `history.rs`).
+        // The log now continues with the leader's entries, so the replica also copies the leader's record of who wrote them.
         self.history.on_tail_replaced();
     }
 
@@ -135,8 +135,11 @@ impl Group {
             || match &self.role {
                 Role::Follower => false,
                 Role::Leader(leader) => {
-                    // The leader's own write matters in four cases: it is the only voter, witnesses (voters without data) wait for
-                    // it, a quorum recovery needs all members, or a peer is ahead of it.
+                    // The leader's own write matters in four cases:
+                    // - It is the only voter.
+                    // - Witnesses (voters without data) get an entry only after that write.
+                    // - The group is recovering from a lost quorum, so a commit needs all remaining members (`survivors`).
+                    // - A peer has already stored more than the leader.
                     configuration.voters.len() < 2
                         || !configuration.witnesses.is_empty()
                         || leader.survivors.is_some()

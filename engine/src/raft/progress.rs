@@ -3,8 +3,8 @@
 //! | State | The leader sends | Next state |
 //! |---|---|---|
 //! | `Probe` | One append at a time, to find where the logs match | `Replicate` when the peer accepts one |
-//! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` when the peer rejects one, or is unreachable or full |
-//! | `Snapshot` | Nothing but the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` when the peer reaches the log |
+//! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` after a rejection, a lost connection or a full disk |
+//! | `Snapshot` | Only the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` if the log suffices again |
 //!
 //! A peer enters `Snapshot` when it needs compacted entries, or has lost its state.
 
@@ -25,7 +25,7 @@ pub enum ProgressState {
     Snapshot(Index),
 }
 
-/// The message that is scheduled for a peer. The variants are ordered: if two are scheduled, the later one is sent.
+/// The message that is scheduled for a peer. If two are scheduled, the variant that is declared later takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Wanted {
     /// No message.
@@ -171,13 +171,13 @@ impl Progress {
         }
     }
 
-    /// Sets the index of the configuration in which the leader first knew the peer.
+    /// Sets the upper bound for the index of the configuration change that added the peer.
     pub(super) fn with_added_by(self, added_by: Index) -> Self {
         Self { added_by, ..self }
     }
 
-    /// Whether the peer has stored the configuration change that added it. Until then, the responses may come from an earlier
-    /// replica on the same node, which may still be deleted.
+    /// Whether the peer has stored the configuration change that added it. Until then, the responses may come from a replica that
+    /// was removed earlier from the same node, and is about to be deleted.
     pub(super) fn holds_own_addition(&self) -> bool {
         self.matched > Index::ZERO && self.matched >= self.added_by
     }
@@ -189,7 +189,7 @@ impl Progress {
         self.last_response_tick = Some(tick);
     }
 
-    /// Excludes `ticks` from the time since the peer's last response. The group was idle then and sent no heartbeats.
+    /// Excludes `ticks` from the time since the peer's last response, because the idle group had paused its heartbeats for them.
     pub fn on_rested(&mut self, ticks: u32) {
         if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
@@ -223,14 +223,15 @@ impl Progress {
         self.reachability == Reachability::Reachable && self.matched >= end
     }
 
-    /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`.
+    /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`. A learner needs this to be promoted.
     pub fn is_near(&self, commit: Index, max_lag: u64) -> bool {
         let has_state =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
         has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
     }
 
-    /// Returns the index after which the peer needs the log. `None` means that it needs a snapshot that is not being sent yet.
+    /// Returns the index up to which the log can be compacted without harm to this peer. `None` means that the peer needs a
+    /// snapshot that is not being sent yet.
     pub fn needed(&self) -> Option<Index> {
         match self.state {
             ProgressState::Snapshot(index) => Some(index),
@@ -298,7 +299,8 @@ impl Progress {
         self.awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer waits for a newer commit index than it was sent. Every peer counts as waiting up to `urgent_commit`.
+    /// Whether the peer should be sent a newer commit index at once. That is the case if one of its clients waits for it, or if the
+    /// last one sent is below `urgent_commit`, which all peers must learn without delay.
     pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.awaited_commit.max(urgent_commit)
     }

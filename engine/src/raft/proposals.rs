@@ -15,10 +15,11 @@ use crate::block::EntryKind;
 use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
-/// The maximum number of proposals in one response. No valid response comes near it. It bounds the work that a bad count causes.
+/// The maximum number of proposals in one response. It limits the work that a faulty peer can cause with a huge count.
 const MAX_PROPOSALS_PER_RESPONSE: u32 = 1 << 16;
 /// The overhead that is counted for each forwarded proposal, so that the size limit also splits a batch of tiny ones.
 const FORWARDED_OVERHEAD_BYTES: usize = 16;
+
 impl Group {
     /// Appends a local client's command, or forwards it to the leader. Consecutive forwarded commands share a message.
     pub(super) fn on_propose(&mut self, request: u64, payload: Bytes) {
@@ -146,8 +147,8 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// `change.expected` normally must equal the index of the current configuration. For a peer's own removal, it is only an upper
-    /// bound. A peer that has lost its log knows a committed index, but not the index of the last configuration change
+    /// A change is normally refused unless `change.expected` equals the index of the current configuration. A peer's request for
+    /// its own removal may name a later index too. Such a peer may have lost its log, and then knows only a recent commit index
     /// ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
@@ -194,11 +195,11 @@ impl Group {
         term: Term,
     ) {
         if count > MAX_PROPOSALS_PER_RESPONSE {
-            tracing::warn!(group = %self.id, count, "an answer to more proposals than are ever sent");
+            tracing::warn!(group = %self.id, count, "ignored a response that covers too many proposals");
             return;
         }
         if let Ok(index) = outcome {
-            self.lifecycle.on_leader_commit(index); // a joining replica records how far the leader's log has come
+            self.lifecycle.on_leader_commit(index);
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {
@@ -223,7 +224,7 @@ impl Group {
 
     /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
     ///
-    /// The leader's `survivors` is set during a quorum recovery, in which an operator shrinks the group to its surviving members.
+    /// An operator can shrink a group that has lost its quorum to its `survivors`. No command is accepted during that recovery.
     pub(super) fn append_proposal(
         &mut self,
         kind: EntryKind,

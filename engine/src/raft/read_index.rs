@@ -8,8 +8,8 @@
 //! 4. A quorum's echoes of that round or a later one prove that it still led when the read began.
 //! 5. The read is served once the read index is applied.
 //!
-//! A read that arrives during a round needs a later round, which may begin at once (`overlap.rs`). A leader never reuses a round
-//! number, so a delayed echo confirms no later read.
+//! A read that arrives during a round must wait for a later round. A leader never reuses a round number, so a delayed echo cannot
+//! confirm a later read.
 //!
 //! # Follower reads
 //!
@@ -18,10 +18,9 @@
 //!
 //! # Leases
 //!
-//! With [`ReadMode::Lease`], the last round that a quorum has echoed is a lease (thesis §6.4.1). A follower that has echoed grants
-//! no vote for `election_ticks` ticks, which take at least `election_ticks - 1` tick periods. The lease starts when the leader
-//! *sent* the round, and ends `drift_ticks` early. It assumes a bound on clock drift: while one node's clock advances by
-//! `election_ticks - 1` periods, every other clock advances by at least `election_ticks - drift_ticks`.
+//! With [`ReadMode::Lease`], a follower that echoes a round also promises not to vote for an election timeout (thesis §6.4.1).
+//! Once a quorum has echoed, the leader serves reads without further rounds. This lease starts when the leader *sent* the round.
+//! It lasts for `election_ticks - drift_ticks`, to allow for clock drift.
 //!
 //! The leader measures its lease by [`Input::Time`], and not in ticks. Otherwise:
 //!
@@ -29,14 +28,8 @@
 //! 2. Another leader is elected, and commits an entry.
 //! 3. The lease still appears valid, and the former leader serves a stale read.
 //!
-//! # Duties of the driver
-//!
-//! The core only confirms an index, and its callers do the rest:
-//!
-//! - The driver repeats a follower's unanswered request under a new number, after a leader change or a timeout
-//!   (`shard/requests.rs`).
-//! - The state that serves the read must have applied the confirmed index. A replica that was removed meanwhile therefore
-//!   returns an error, and not an empty result. A replica that awaits a snapshot serves no reads.
+//! The core only confirms an index. Its caller retries unanswered requests, and serves each read only from a state that has
+//! applied that index (`shard/requests.rs`).
 //!
 //! [`Input::Time`]: super::effects::Input::Time
 
@@ -62,6 +55,9 @@ pub enum ReadMode {
     Index,
     /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
     ///
+    /// A follower's promise lasts at least `election_ticks - 1` tick periods. In that time, the leader's clock must advance by at
+    /// least `election_ticks - drift_ticks` periods.
+    ///
     /// This mode needs `check_quorum`. A report that the leader's node is down does not shorten the election timeout, and a
     /// restarted replica grants no vote for one election timeout.
     Lease {
@@ -84,8 +80,8 @@ pub struct Reader {
 pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
-    /// The last round that was sent before the group's latest activity.
-    /// It determines when an idle group may quiesce (stop its heartbeats).
+    /// The last round that was sent before the group's latest activity. An idle group may *quiesce* (pause its heartbeats) once its
+    /// peers have echoed a later round.
     last_round_before_activity: u64,
     /// The number and the send time of each recent round, for leases.
     sent_at: VecDeque<(u64, Moment)>,
@@ -226,7 +222,8 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
-        // A joining replica must not count for a quorum before its barrier (`extensions/barrier.rs`), and a request would count.
+        // The request would count like an echo. A joining replica must not count for a quorum until it has learned the group's
+        // commit index, its barrier (`extensions/barrier.rs`).
         let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_forward) {
             self.send(leader, Rpc::ReadIndex { request });
@@ -241,7 +238,7 @@ impl Group {
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
             let is_leadership_confirmed = self.hard_state.term == term
-                && self.are_quorum_with(from)
+                && self.forms_quorum_with(from)
                 && self.has_committed_in_term();
             if is_leadership_confirmed {
                 self.respond_to_read(reader, Ok(self.log.commit()));
@@ -254,13 +251,13 @@ impl Group {
         }
     }
 
-    /// Whether this read is already queued. A joining replica repeats its request at each heartbeat, even while no quorum responds.
+    /// Whether this read is already queued. A joining replica repeats its request at each heartbeat, and must not fill the queue.
     pub(super) fn is_read_queued(&self, reader: Reader) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }
 
     /// Whether this replica and `other` form a quorum.
-    fn are_quorum_with(&self, other: NodeId) -> bool {
+    fn forms_quorum_with(&self, other: NodeId) -> bool {
         // Each of the two gets index 1, and all others 0. The quorum's index is then 1 exactly if the two are a quorum.
         let is_in_pair = |id| Index(u64::from(id == self.node || id == other));
         joint_index(self.configuration.halves(), is_in_pair) == Some(Index(1))

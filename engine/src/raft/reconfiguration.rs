@@ -19,7 +19,7 @@ use crate::types::{Index, NodeId};
 pub(super) const PROMOTION_LAG: u64 = 1000;
 
 impl Group {
-    /// Whether the replica is a witness, or was one when it was removed.
+    /// Whether the replica is a witness (a voter that stores no data), or was one when it was removed.
     pub(crate) fn is_witness(&self) -> bool {
         self.is_witness
     }
@@ -38,12 +38,12 @@ impl Group {
     /// Appends a change on the leader's own initiative. A refusal is only logged, because the caller tries again later.
     pub(super) fn try_append_conf_change(&mut self, change: &ConfChange) {
         if let Err(reason) = self.append_conf_change(change) {
-            tracing::debug!(group = %self.id, %reason, "a change is logged later");
+            tracing::debug!(group = %self.id, %reason, "postponed a configuration change");
         }
     }
 
     /// Appends a configuration change, or an empty command if the change is not allowed now.
-    /// The proposer learns the outcome on any replica from the entry at the returned index.
+    /// The proposer, which may be a follower, sees from the entry at the returned index whether the change was accepted.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
@@ -85,7 +85,7 @@ impl Group {
             (true, true) | (false, false) => {} // the change suits the configuration
         }
         if let [Change::Voter(id)] = change.changes[..]
-            && self.lags_too_much(id)
+            && self.is_lagging_learner(id)
         {
             return Some(
                 "the learner is away or lacks too much: its vote would only make quorums slower",
@@ -118,8 +118,8 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A new voter may vote only after it has received a barrier: an index that the group has confirmed as committed. The group
-        // must remain able to confirm such indexes after this change.
+        // A new voter can vote only after the group has confirmed a committed index to it, its *barrier*. That confirmation needs a
+        // quorum, so the change must not make every quorum depend on voters that still wait for one.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -134,7 +134,7 @@ impl Group {
     /// 1. A dead learner becomes the fourth voter.
     /// 2. Another voter fails.
     /// 3. The group loses its quorum, which it would have kept with three voters.
-    fn lags_too_much(&self, id: NodeId) -> bool {
+    fn is_lagging_learner(&self, id: NodeId) -> bool {
         let is_learner =
             self.membership.members.get(&id).map(|m| m.role) == Some(MemberRole::Learner);
         let Role::Leader(leader) = &self.role else {
@@ -203,7 +203,7 @@ impl Group {
                 tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
             }
         }
-        // The change records which command format this node supports. A joining node waits for that before its next step.
+        // A joining node waits until the group has recorded which version of the state machine's commands it supports.
         if change.formats.contains_key(&self.node) {
             self.advance_join();
         }
@@ -211,7 +211,7 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
-        // The digests of the initial members identify the group's bootstrap. The new membership may lack them.
+        // A membership also stores digests of the group's initial members (`founders`). The new one may lack them.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         if self.configuration.contains(self.node) {
@@ -258,12 +258,12 @@ impl Group {
         self.advance_reads(); // the new quorum may already have confirmed an open round
     }
 
-    /// Appends the change that leaves an applied joint configuration, if that is to happen automatically (Raft §6).
+    /// Appends the change that ends an applied joint configuration, if that is to happen automatically (Raft §6).
     pub(super) fn maybe_leave_joint(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        // The same check as in `change_refusal`. An empty change leaves the joint configuration.
+        // The same check as in `change_refusal`. The default, empty change ends the joint configuration.
         let can_issue_barriers = || {
             let next = self
                 .membership
@@ -276,7 +276,7 @@ impl Group {
             && let Err(reason) = self.append_conf_change(&ConfChange::default())
         {
             // This leader or its successor retries at the next tick.
-            tracing::debug!(group = %self.id, %reason, "the joint configuration is not left yet");
+            tracing::debug!(group = %self.id, %reason, "postponed the end of the joint configuration");
         }
     }
 }

@@ -37,8 +37,8 @@ impl Group {
                 } else if last < peer.matched {
                     peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // The peer has acknowledged nothing, and only reports its term. Replication does not restart from index 0: that
-                    // would need a snapshot, and a leader whose own state is missing cannot send one.
+                    // The peer has ignored a snapshot. Replication does not restart from index 0: that would need another snapshot,
+                    // and a leader whose own state is missing cannot send one.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, first) {
                     self.on_progress(from);
@@ -92,11 +92,11 @@ impl Group {
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
-        // The fastest voter is the one that is ahead of all others. Messages to a slower one may be delayed and batched.
-        let is_behind = |(&id, other): (&NodeId, &Progress)| {
+        // The leader remembers which voter is ahead of all others. Messages to a slower one may be delayed and batched.
+        let is_not_faster = |(&id, other): (&NodeId, &Progress)| {
             id == from || other.matched < peer.matched || !self.configuration.votes(id)
         };
-        if self.configuration.votes(from) && leader.peers.iter().all(is_behind) {
+        if self.configuration.votes(from) && leader.peers.iter().all(is_not_faster) {
             leader.fastest_voter = Some(from);
         }
         if leader.transferee == Some(from) && peer.matched == last {
@@ -109,7 +109,8 @@ impl Group {
     /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
     /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
     pub(super) fn maybe_commit(&mut self) -> bool {
-        // After a quorum recovery, a former leader may still serve reads under its lease.
+        // An operator may have forced this leader's election after a loss of quorum (a *quorum recovery*). The former leader may
+        // then still serve reads under its lease.
         if self.awaits_lease_end() {
             return false;
         }
@@ -124,7 +125,7 @@ impl Group {
                 leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
             }
         };
-        // A quorum recovery continues a group that has lost its quorum. It commits with the survivors that an operator has named.
+        // During a quorum recovery, the group commits with the *survivors*: the remaining members that the operator has named.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         let (replicated, commit_limit) = if let Some(last) = recovery_limit {
@@ -180,7 +181,7 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// A member of release 0.4.0 or earlier that has lost its vote compares a candidate's log only up to that change. Each majority
+    /// In release 0.4.0 and earlier, a voter that the change removes checks a candidate's log only up to that change. Each majority
     /// must therefore include a remaining voter that holds the later entries. Otherwise:
     ///
     /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
@@ -189,7 +190,7 @@ impl Group {
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
     ///
-    /// After a restart, nothing commits until the log has been scanned for such changes (`has_unknown_kinds`).
+    /// After a restart, any stored entry may be such a change. Nothing commits until the kinds of those entries are known.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unknown_kinds() {
@@ -293,8 +294,8 @@ impl Group {
     /// Witnesses therefore get an entry when it is durable on the leader, and on all voters with data that are reachable and keep
     /// up. The wait for a lagging voter is short, because its failure would otherwise stop the group.
     ///
-    /// The leader's own copy counts only in a configuration in which it could be elected again. If the current or the pending
-    /// one gives it no vote, a voter with data of that configuration must have the entry, however long that takes.
+    /// A leader without a vote in the current or the pending configuration could not be elected again, so its own copy does not
+    /// count. Witnesses then wait without a time limit until a voter with data of that configuration has the entry.
     fn end_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;

@@ -3,7 +3,7 @@
 //! The public [`Message`](super::message::Message) is frozen for compatibility, so one of its variants may have several meanings.
 //! [`Rpc`] has one variant for each meaning. [`crate::compat::messages`] converts a message when it enters or leaves the core.
 //!
-//! The first four sections of [`Rpc`] are standard Raft. The remaining ones belong to [`super::extensions`].
+//! The first four sections of [`Rpc`] are standard Raft. The last three are this engine's additions ([`super::extensions`]).
 
 use std::sync::Arc;
 
@@ -29,9 +29,9 @@ pub(crate) struct Incoming {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Sender {
     pub node: NodeId,
-    /// The id of the sender's data directory, or 0 if the transport does not know it.
+    /// The random id of the sender's data directory, which changes when its disk is wiped. It is 0 if it is unknown.
     pub incarnation: u64,
-    /// The sender's term (Raft §5.1). A pre-vote request and a granting response have the term of the planned election instead.
+    /// The sender's term (Raft §5.1). A pre-vote request, and a response that grants it, carry the term of the planned election.
     pub term: Term,
 }
 
@@ -57,7 +57,8 @@ pub(crate) enum Rpc {
     StaleTerm,
 
     // Replication
-    /// Appends entries after `prev_index` (Raft §5.3). Without blocks, it probes the log or carries a commit index.
+    /// Appends entries after `prev_index` (Raft §5.3). A block is a run of consecutive entries. An append without blocks only
+    /// tests whether the logs match, or carries a new commit index.
     AppendEntries {
         prev_index: Index,
         prev_term: Term,
@@ -67,10 +68,11 @@ pub(crate) enum Rpc {
     AppendEntriesResponse(AppendResponse),
     /// Prevents elections, carries the commit index, and confirms the leadership for reads (thesis §6.4).
     ///
-    /// The paper uses an empty append instead. A heartbeat checks no log position, so the transport can send those of many groups
-    /// together. Without that check, its commit index must not exceed the receiver's match index.
+    /// The paper uses an empty append instead. A heartbeat is smaller, so the transport can batch the heartbeats of many groups.
+    /// It has no consistency check, so its commit index must not exceed the receiver's match index.
     Heartbeat {
         commit: Index,
+        /// The sequence number of this round of heartbeats. The response repeats it.
         read_round: u64,
     },
     HeartbeatResponse {
@@ -88,7 +90,7 @@ pub(crate) enum Rpc {
     TransferLeadership {
         to: NodeId,
     },
-    /// Asks the leader for a transfer to the sender, which is the preferred leader or has received an offer.
+    /// Asks the leader for a transfer to the sender. The sender is the group's preferred leader, or accepts a `LeadershipOffer`.
     LeadershipRequest,
     /// Offers a transfer to a voter, because the leader's node leads too many groups.
     LeadershipOffer,
@@ -103,7 +105,8 @@ pub(crate) enum Rpc {
         request: u64,
         change: Box<ConfChange>,
     },
-    /// The index of the first of `count` proposals, which the leader has appended in the message's term, or their refusal.
+    /// The response to `count` consecutive proposals. `outcome` is the index of the first one, or the reason why all were refused.
+    /// The entries have the term of this message.
     ProposeResponse {
         first_request: u64,
         count: u32,
@@ -129,52 +132,55 @@ pub(crate) enum Rpc {
     WakeUp,
 
     // Joining and removal
-    /// Asks to add a node to the group. A follower forwards it to the leader.
-    Join {
-        request: Box<JoinRequest>,
-        /// Whether the node joins as a witness (a voter without data), and cannot vote yet because it has no barrier. See
-        /// [`Self::BarrierRequest`].
-        lacks_barrier: bool,
-    },
-    JoinRefused(JoinRefusal),
-    /// Asks for a *barrier*: a committed index that a replica with an empty log must reach before it votes. The nonce differs at
-    /// each start of the sender, so that it can ignore old responses. See [`super::extensions::barrier`].
+    /// Asks for the group's commit index on behalf of a joining replica. Its log is empty, so it needs that index to recognise a
+    /// candidate that lacks committed entries. The index is called the replica's *barrier* ([`super::extensions::barrier`]).
     BarrierRequest {
+        /// A random number that the response repeats. The sender ignores responses to its requests from before a restart.
         nonce: u64,
     },
-    /// The index is `None` if the sender cannot confirm one.
+    /// The index is `None` if the sender cannot confirm its commit index.
     BarrierResponse {
         nonce: u64,
         index: Option<Index>,
     },
+    /// Asks to add a node to the group. A follower forwards it to the leader.
+    Join {
+        request: Box<JoinRequest>,
+        /// Whether the node wants to be a witness (a voter that stores no data), and still waits for its `BarrierResponse`.
+        lacks_barrier: bool,
+    },
+    JoinRefused(JoinRefusal),
     /// Asks whether the sender is still a member.
     MembershipRequest,
-    /// Informs a replica that the sender's configuration lacks it, or has recorded another data directory for its node.
+    /// Tells the receiver that it is not a member. It was removed, or its disk was wiped after it joined.
     RemovalNotice(Report),
-    /// Carries the commit index to a voter without a leader, which may hold a committed change that it has not applied.
+    /// Tells the receiver the sender's commit index while there is no leader to do so. The receiver can then apply a committed
+    /// configuration change that is already in its log.
     CommitNotice(Report),
 
-    // Histories: a group that was bootstrapped twice, or restored from old disks, has logs with different entries at the same index
-    // and term. Replicas compare summaries of their histories to detect that (`super::extensions::lineage`).
-    /// Asks for a summary of the receiver's history, before the sender follows it or votes for it. The nonce differs at each start
-    /// of the sender.
+    // Detection of diverged logs
+    //
+    // A group may be bootstrapped twice, or restored from old disks. Two replicas can then have different entries with the same
+    // index and term, which Raft's consistency check misses. Each replica therefore keeps a summary of the leaders that wrote its
+    // log, called its *history* (`super::extensions::lineage`).
+    /// Asks for the receiver's history, before the sender follows it or votes for it. The nonce changes at each restart.
     HistoryRequest {
         nonce: u64,
     },
-    /// A summary of the sender's history. A leader also sends it without a request, ahead of its first append, and so does a
-    /// replica that has found a conflicting history.
+    /// The sender's history. It is also sent without a request: by a leader before its first append, and by a replica that has
+    /// found a diverged log.
     HistoryResponse(Report),
-    /// The response of a peer whose release keeps no history.
+    /// The response of a peer that runs an older release, which keeps no history.
     HistoryUnsupported,
 }
 
-/// A replica's view of its group.
+/// The sender's membership and history, which the receiver compares with its own.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
     /// The membership at the applied index.
     pub membership: Arc<Membership>,
     pub applied: Index,
-    /// The sender's history. A deleted replica and a peer of release 0.3.0 or earlier have none.
+    /// The sender's history, with its commit index. A deleted replica and a peer of release 0.3.0 or earlier have none.
     pub history: Option<Box<HistorySummary>>,
 }
 

@@ -60,7 +60,7 @@ impl Group {
         self.election.timeout = ticks;
     }
 
-    /// Makes the replica assume that a newly added voter skips the joining protocol, and starts directly with an empty membership.
+    /// Makes the replica assume that a newly added voter can vote at once, without first learning the group's commit index.
     #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
@@ -78,20 +78,20 @@ impl Group {
         self.retained_hard_state()
     }
 
-    /// Returns the index of a configuration in which the group does not count this replica, if a peer has reported one. Such a
+    /// Returns the index of a configuration that does not count this replica as a member, if a peer has reported one. Such a
     /// configuration lists this node with another data directory, for example because its disk was wiped.
     #[doc(hidden)]
     pub fn told_uncounted(&self) -> Option<Index> {
         self.uncounted_in().map(|reported| reported.index)
     }
 
-    /// Whether the replica has found a *rival*: a peer whose log belongs to a diverged copy of the group.
+    /// Whether the replica has found a peer whose log has diverged from its own, as after a second bootstrap of the group.
     #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {
         !self.rivals().is_empty()
     }
 
-    /// Returns the random number that the leader of entry 1 drew. It distinguishes two groups that were created with one id.
+    /// Returns the random number that the group's first leader drew. It distinguishes two groups that were created with one id.
     #[doc(hidden)]
     pub fn founding(&self) -> Option<u32> {
         self.history.lineage.founding

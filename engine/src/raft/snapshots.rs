@@ -1,6 +1,6 @@
 //! Snapshots (Raft §7, thesis ch. 5): a leader sends one in place of compacted entries, and a follower installs it.
 //!
-//! The core handles only a snapshot's metadata. Its caller, the shard, writes, sends and restores the file.
+//! The core handles only a snapshot's metadata. Its caller writes, sends and restores the file.
 //!
 //! A replica that joins a running group also starts from a snapshot. It first asks the group for a committed index, its
 //! **barrier**, and declines any snapshot that does not cover that index ([`super::extensions::barrier`]).
@@ -53,7 +53,7 @@ impl Group {
         let found = source.snapshot(from).filter(has_peer);
         let found = found.or_else(|| source.snapshot(from.max(self.membership.index)));
         let Some(snapshot) = found else {
-            tracing::debug!(group = %self.id, %to, "the peer needs a snapshot, there is none yet");
+            tracing::debug!(group = %self.id, %to, "the peer needs a snapshot, but none is available yet");
             return false;
         };
         peer.become_snapshot(snapshot.index);
@@ -89,8 +89,8 @@ impl Group {
             SnapshotOutcome::Failed => {
                 let draw = |range| self.rng.random_range(range);
                 // The delay before the first retry is based on the election timeout.
-                let (retry, first) = (&mut peer.snapshot_retry, self.limits.election_ticks);
-                retry.on_failure(leader.ticks, first, draw);
+                let (retry, interval) = (&mut peer.snapshot_retry, self.limits.election_ticks);
+                retry.on_failure(leader.ticks, interval, draw);
             }
         }
         peer.on_snapshot_ended(outcome);
@@ -181,12 +181,12 @@ impl Group {
         }
         let configuration = snapshot.membership.configuration();
         if !configuration.contains(self.node) {
-            tracing::warn!(group = %self.id, %index, "a snapshot of a membership without us: ignored");
+            tracing::warn!(group = %self.id, %index, "ignored a snapshot whose membership omits this node");
             return;
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        self.history.on_tail_replaced(); // adopts the leader's records for detecting a diverged copy of the group
+        self.history.on_tail_replaced(); // copies the leader's record of who wrote the log, which reveals diverged logs
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }

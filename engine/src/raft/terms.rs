@@ -3,12 +3,11 @@
 //! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
 //! A message of an older term is rejected, and its sender learns the current term.
 //!
-//! The checks also use three ideas from [`super::extensions`]:
+//! The checks also cover two failures that the paper excludes:
 //!
-//! - An **incarnation** is the random id of a node's data directory. A wiped node returns with another one.
-//! - A **quarantined** replica (`is_lost`) may have lost votes or entries, and takes no part in Raft.
-//! - In a **quorum recovery**, an operator shrinks a group to its surviving members and excludes the rest. Each recovery advances
-//!   the term by a large fixed step, so the number of earlier recoveries can be computed from a term.
+//! - A node can lose its disk. Each data directory therefore has a random id, its **incarnation**. A replica that may have lost
+//!   only some votes or entries is **quarantined**, and takes no part in Raft.
+//! - A group can lose its quorum for good. An operator then continues it with the surviving members, in a **quorum recovery**.
 //!
 //! # Messages from non-members
 //!
@@ -42,7 +41,7 @@ pub(super) const LAST_TERM: Term = Term(u64::MAX / 2);
 const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
-    /// Decodes a message, and checks that the sender's log has the same origin as this replica's ([`super::extensions::history`]).
+    /// Decodes a message, and checks that the sender's log has not diverged from this replica's ([`super::extensions::history`]).
     /// For example, a group that was bootstrapped twice has two unrelated logs.
     pub(super) fn on_message(&mut self, envelope: Envelope) {
         if envelope.to != self.node || envelope.from == self.node {
@@ -52,7 +51,7 @@ impl Group {
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
-        // Incarnation 0 means none. The origins are compared only if both nodes have an incarnation.
+        // Incarnation 0 means none. The logs are compared only if both nodes have an incarnation.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
         // The decoder needs these nonces to recognise the responses to this replica's own requests.
         let nonces = Nonces {
@@ -70,8 +69,8 @@ impl Group {
     /// Checks the sender's membership, incarnation and term, and then calls the message's handler.
     pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
-        // A barrier is a recent commit index, which a joining or quarantined replica requests before it takes part in the group.
-        // Any sender may provide it, because such a replica may not know the members.
+        // A joining or quarantined replica asks for a recent commit index, its *barrier*, before it takes part in the group.
+        // Any sender may respond, because such a replica may not know the members.
         if let Rpc::BarrierResponse { index, .. } = rpc {
             return self.on_barrier_response(term, index);
         }
@@ -80,7 +79,7 @@ impl Group {
         }
         // A new replica learns of its group from the requests of non-members. A response always comes from a member.
         if rpc.is_response() && !self.configuration.contains(from) {
-            tracing::debug!(group = %self.id, %from, "message from no member");
+            tracing::debug!(group = %self.id, %from, "dropped a response from a non-member");
             return;
         }
         if !self.accepts_sender_incarnation(sender, &rpc) {
@@ -207,7 +206,7 @@ impl Group {
                 false
             }
             Rpc::PreVoteResponse { granted: true } => {
-                self.on_pre_vote_response_ahead(from, term);
+                self.on_pre_vote_granted(from, term);
                 false
             }
             _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
@@ -283,6 +282,7 @@ impl Group {
     /// Filters a non-member's message, and returns whether it is dropped. A forwarded proposal gets a refusal.
     pub(super) fn refuses_non_member(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         let may_be_member = self.leader == Some(from) || self.may_have_stale_configuration();
+        // Each quorum recovery raises the term by a large fixed step, so a term reveals how many recoveries have preceded it.
         let predates_recovery = recovery_count(term) < recovery_count(self.term());
         match rpc {
             Rpc::Propose {
@@ -298,17 +298,17 @@ impl Group {
             Rpc::JoinRefused(_) if !may_be_member => {} // dropped: the sender cannot be the leader
             // A member that a quorum recovery has excluded must not learn the current term, so its message is dropped. Otherwise:
             // 1. Other excluded members elect it in a higher term.
-            // 2. A survivor restarts and follows it, which mixes two histories.
+            // 2. A survivor restarts and follows it, which mixes two diverged logs.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
             // These messages pass. A message of an older term changes nothing, and its sender learns the current term.
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
-            // The message is dropped. The `WakeUp` keeps a valid leader sending heartbeats until this replica follows it.
+            // The message is dropped. The `WakeUp` stops a valid leader from pausing its heartbeats before this replica follows it.
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }
-        tracing::debug!(group = %self.id, %from, "refused a message from a node that is no member");
+        tracing::debug!(group = %self.id, %from, "dropped a message from a non-member");
         true
     }
 

@@ -16,22 +16,24 @@ pub(super) struct ElectionTimer {
     pub elapsed: u32,
     /// The value of `elapsed` at which the replica campaigns. Each reset draws it anew.
     pub timeout: u32,
-    /// Ticks since the last message of any leader. Unlike `elapsed`, no vote or campaign resets it.
+    /// Ticks since the last message from any leader. Unlike `elapsed`, it is not reset by a vote or a campaign.
     pub leaderless_ticks: u32,
     /// Ticks since this replica last promised not to vote, capped at one election timeout. With read leases, each heartbeat
     /// response is such a promise. A restart counts as a promise too, because promises are not stored.
     pub promise_elapsed: u32,
     /// Whether the transport has reported the leader's node as down. The replica then grants votes without waiting.
     pub is_leader_down: bool,
-    /// Whether this replica is the preferred leader, and has not led yet. It campaigns at once in a new group.
-    pub is_first_candidate: bool,
+    /// Whether this replica campaigns at once in a new group. That holds for the group's preferred leader, until it has led.
+    pub campaigns_first: bool,
 }
 
 impl Group {
-    /// Advances all timers by one tick. A quiesced replica, whose group is idle, runs no election or heartbeat timer.
+    /// Advances all timers by one tick.
     ///
-    /// The history and conflict timers serve to detect peers with a different history of the group. The other extensions repeat
-    /// requests to join or leave, and announce the command format that this node supports.
+    /// An idle group is *quiesced*: it suspends its election and heartbeat timers for a number of ticks.
+    ///
+    /// The first two extension timers detect peers whose logs have diverged. The third repeats a request to join or leave. The last
+    /// tells the group which version of the state machine's commands this node supports.
     pub(super) fn on_tick(&mut self) {
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
@@ -49,7 +51,7 @@ impl Group {
         }
         match self.role {
             Role::Leader(_) => self.on_leader_tick(),
-            // An operator has named this replica as a survivor of a group that has lost its quorum.
+            // The group has lost its quorum, and an operator is forcing an election among the remaining members (a recovery).
             _ if self.is_recovery_candidate() => self.tick_recovery(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 self.election.elapsed = self.election.elapsed.saturating_add(1);
@@ -78,7 +80,7 @@ impl Group {
         // A replica forgets its leader even if it may not campaign now. Otherwise:
         // 1. Each timeout resets `elapsed`, as a message from the leader would.
         // 2. The replica regards the leader as alive, and refuses to vote for other candidates.
-        // A quorum recovery would also be impossible on a survivor that still names a dead leader.
+        // A recovery would also be impossible on a replica that still names a dead leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
         }
@@ -90,7 +92,7 @@ impl Group {
         self.quiescence.leader = None;
         let base = self.limits.election_ticks;
         self.election.timeout =
-            if self.election.is_first_candidate && self.hard_state.term == Term::ZERO {
+            if self.election.campaigns_first && self.hard_state.term == Term::ZERO {
                 1 + self.rng.random_range(0..2) // the preferred leader of a new group campaigns after one or two ticks
             } else {
                 self.rng.random_range(base..2 * base) + self.limits.election_priority * base
@@ -102,14 +104,14 @@ impl Group {
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
     /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6).
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
-        // A pending comparison of log histories with that peer cannot complete.
+        // The check whether that peer's log has diverged from this one cannot complete now.
         self.discard_history_checks(node);
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();
                 peer.want(Wanted::Append);
             }
-            // Witnesses (voters without data) get an entry after the reachable voters with data, which now exclude this peer.
+            // Appends to witnesses (voters without data) wait only for reachable voters with data, so no longer for this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
@@ -130,7 +132,7 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The group id modulo the number of voters selects the preferred leader. The quotient is independent of that choice.
+        // The remainder of this division selects the preferred leader. The quotient gives an order that is independent of it.
         let rotation = self.id.0 as usize / (candidates.len() + 1);
         let first = rotation.checked_rem(candidates.len()).unwrap_or(0);
         candidates.rotate_left(first);

@@ -15,7 +15,7 @@ impl Group {
     /// Starts a transfer to `to`, which must be a voter that stores the data (not a witness). A transfer to the leader itself
     /// cancels the current one. A follower forwards the request to its leader.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
-        // An operator may have forced this leader's election (a quorum recovery). A former leader's read lease must then end first.
+        // An operator may have forced this leader's election after a loss of quorum. The old leader's read lease must end first.
         if self.awaits_lease_end() {
             return;
         }
@@ -61,8 +61,8 @@ impl Group {
         }
     }
 
-    /// Campaigns at once, at the leader's request. No pre-vote is needed, because the leader wants to be replaced.
-    // The argument `true` of `become_candidate` marks the election as a leadership transfer.
+    /// Campaigns at once, at the leader's request. No pre-vote is needed, because the leader wants to be replaced. The vote
+    /// requests have the `transfer` flag, so that voters respond although their leader is alive.
     pub(super) fn on_timeout_now(&mut self) {
         if matches!(self.role, Role::Follower) && self.may_campaign() {
             self.become_candidate(true);
