@@ -23,15 +23,15 @@
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
 //! | Installs a snapshot | Never | If the snapshot covers the barrier |
 //!
-//! A configuration reaches the barrier if the index of the change that created it is at least the barrier's index. J thus refuses K
-//! in step 4. Raft's limit of one vote per term applies too. The snapshot makes the replica a member, and ends the barrier's rules.
+//! J thus refuses K in step 4: the last configuration change that K has applied lies before the barrier. The replica stops joining
+//! when it installs the snapshot, and these rules end. Raft's limit of one vote per term applies throughout.
 //!
-//! A witness is a member that votes but stores no data. It is a voter as soon as it is added, and each quorum may then depend on
-//! it. The group might thus be unable to confirm another barrier after the witness restarts. A witness therefore stores its barrier
-//! durably before it asks to join. Any other joining replica keeps its barrier in memory, and requests a new one after a restart.
+//! A joining replica keeps its barrier in memory, and requests a new one after a restart. The exception is a witness, a member that
+//! votes but stores no data. A witness is a voter as soon as it is added, so the group may have no quorum without it, and could
+//! confirm no second barrier. A witness therefore stores its barrier durably before it asks to join.
 //!
-//! A quarantined replica, which may have lost votes or entries, gets a barrier in the same way. It never votes, and uses the
-//! barrier only to recognize outdated removal notices ([`super::quarantine`]).
+//! A replica that may have lost votes or entries is [quarantined](super::quarantine). It requests a barrier too, but never votes.
+//! It uses the barrier to recognize outdated reports of its removal.
 //!
 //! # A barrier without a quorum
 //!
@@ -57,7 +57,7 @@ pub(in crate::raft) struct Barrier {
     pub nonce: u64,
     /// The term of the response and the committed index in it. The entry was committed in that term or an earlier one.
     pub entry: Option<(Term, Index)>,
-    /// The leader's term and the snapshot's index, if this replica has declined a snapshot that does not cover the barrier.
+    /// The leader's term and the snapshot's index, if this replica has declined a snapshot that ends before the barrier.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -70,13 +70,13 @@ impl Barrier {
         }
     }
 
-    /// Whether a snapshot includes the barrier's entry, or is from a later term. A later term is enough because a forced recovery
-    /// from a loss of quorum may have discarded the entry.
+    /// Whether a joining replica may install this snapshot: it reaches the barrier's index, or is from a later term. A later term
+    /// is enough because a forced recovery from a loss of quorum may have discarded the entry at that index.
     ///
     /// A snapshot that reaches the barrier's index is accepted even if its term is lower. Otherwise:
     ///
-    /// 1. A voter issues a barrier without a quorum. It has the term of that voter's last committed entry, which follows the index.
-    /// 2. The voter loses that commit index in a crash, so its snapshots have a lower term.
+    /// 1. A voter issues a barrier without a quorum. The barrier's term is that of a committed entry after the barrier's index.
+    /// 2. The voter crashes and forgets that this entry is committed, so its snapshots have a lower term.
     /// 3. The voter cannot commit the entry again without this replica, which declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
@@ -85,13 +85,15 @@ impl Barrier {
 }
 
 impl Membership {
-    /// Returns the barrier that a joining witness has stored. It is kept in the `commit` field of the membership's history summary.
+    /// Returns the barrier that a joining witness has stored.
+    ///
+    /// A stored membership has an attachment that describes the log, the history summary. Its `commit` field holds the barrier.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.history_summary()?.commit;
         (index > Index::ZERO).then_some((term, index))
     }
 
-    /// Drops a history summary that another replica has attached. A new replica would mistake its commit index for a stored
+    /// Drops the history summary from a peer's membership. A new replica would mistake the peer's commit index in it for a stored
     /// barrier.
     pub(crate) fn drop_history_summary(&mut self) {
         self.take_history_summary();
@@ -104,8 +106,8 @@ impl Configuration {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
 
-    /// Whether every quorum includes this node. Only the old voters of a joint configuration count, because a candidate may still
-    /// use the previous configuration.
+    /// Whether every quorum includes this node. In a joint configuration, only the old voters are considered, because a candidate
+    /// may still use the previous configuration.
     pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
@@ -143,7 +145,7 @@ impl Group {
         }
     }
 
-    /// Handles a barrier request. A leader treats it as a read, which a quorum must confirm. The sender counts for no quorum yet.
+    /// Handles a barrier request. A leader confirms it like a read, with a quorum that does not include the sender.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
         if self.issue_barrier_without_quorum(from, nonce) {
             return;
@@ -179,6 +181,7 @@ impl Group {
 
     /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
     fn continue_join_with_barrier(&mut self, term: Term) {
+        // A witness's barrier must be written to the disk.
         self.history.is_unsaved |= self.barrier_to_store().is_some();
         if term > self.term() {
             self.follow_term(term, None);
@@ -190,8 +193,8 @@ impl Group {
         }
     }
 
-    /// Whether this replica may vote for a candidate that has applied the configuration changes up to index
-    /// `candidate_configuration`.
+    /// Whether the candidate's configuration is recent enough for this replica's vote. `candidate_configuration` is the index of
+    /// the last configuration change that the candidate has applied.
     ///
     /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate that a later change
     /// has removed from the voters. Otherwise:
@@ -210,7 +213,7 @@ impl Group {
             Votes::FromBarrier => self
                 .barrier()
                 .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
-            // `own_incarnation_may_vote` checks the additional condition of `InNewerConfiguration`.
+            // `InNewerConfiguration` applies to a wiped node. `own_incarnation_may_vote` checks its additional condition.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
                     || self.configuration.votes(candidate)
@@ -229,11 +232,11 @@ impl Group {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let may_issue = is_member
-            // A replica whose data directory differs from the one that its group has recorded may have lost entries.
+            // A replica on another data directory (incarnation) than the recorded one may have lost entries.
             && !self.is_uncounted()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
-            // After a restart, the log must first be scanned for unapplied configuration changes.
+            // `has_unknown_kinds` is true after a restart, until the log has been scanned for configuration changes.
             && !self.log.has_unknown_kinds()
             && self
                 .logged_configurations()
@@ -250,8 +253,8 @@ impl Group {
     ///
     /// That holds for the leader itself, and for a peer that has replicated the change that added it.
     ///
-    /// It also holds for a witness whose join request reports a barrier. That request may be from an earlier replica, so it counts
-    /// only for a change that adds no other voter. The existing voters can then confirm another barrier.
+    /// It also holds for a witness whose join request reports a barrier, if the change adds no other voter. The request may be from
+    /// an earlier replica of that witness, so the existing voters must remain able to confirm another barrier.
     fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -276,16 +279,16 @@ impl Group {
     ///
     /// A change of the voters must meet three conditions:
     ///
-    /// - A quorum of the present voters needs no barrier, because a pending change can prevent barriers without a quorum.
+    /// - A quorum of the present voters needs no barrier. While the change is pending, `issue_barrier_without_quorum` may refuse.
     /// - At least one voter of `next` is not a witness and needs no barrier. A leader would otherwise send the witnesses no
     ///   entries, and could confirm no read.
-    /// - A quorum of `next` needs no barrier, or else such a voter is part of every quorum of `next`.
+    /// - A quorum of `next` needs no barrier, or a voter that meets the second condition is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_quorum_without_barriers =
             |it: &Configuration| it.has_quorum_of(|id| self.needs_no_barrier(id, it));
-        let mut voters_with_log = next.all();
-        voters_with_log.retain(|&id| next.may_lead(id) && self.needs_no_barrier(id, next));
-        let can_issue_afterwards = voters_with_log
+        let mut ready_data_voters = next.all();
+        ready_data_voters.retain(|&id| next.may_lead(id) && self.needs_no_barrier(id, next));
+        let can_issue_afterwards = ready_data_voters
             .iter()
             .any(|&id| has_quorum_without_barriers(next) || next.is_in_every_quorum(id));
         next.halves() == self.configuration.halves()

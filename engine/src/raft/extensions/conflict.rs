@@ -1,20 +1,17 @@
 //! The behaviour of a replica that has found a peer with a different history of the same group.
 //!
-//! A second history arises when a group is bootstrapped twice, or restored from old disks. Replicas detect it by comparing
-//! **summaries** of their histories ([`super::lineage`]).
+//! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two histories.
+//! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]).
 //!
 //! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its summary again in each
-//! election timeout. The conflict is not stored, and the replica still votes for peers that share its own history. These peers
-//! therefore serve clients again as soon as a quorum of them is back.
+//! election timeout. The conflict is kept in memory only, and the replica still votes for peers that share its own history. These
+//! peers therefore serve clients again as soon as a quorum of them is back.
 //!
-//! An uncommitted entry normally proves no conflict, because a leader may overwrite it. It is evidence only in a leader's own log.
-//! It remains evidence after that leader steps down, until one of the histories has a leader again.
-//!
-//! | The replica | When |
+//! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
 //! | Stops serving | It has no leader, and either a quorum needs the rivals' votes, or no leader was elected for some time. |
-//! | Does not lead | The other history has this node as a member, and that history has a quorum or is the older one. |
+//! | Does not lead | The other history lists this node as a member, and takes precedence (`Group::defers_to_rivals`). |
 //! | Rejoins in the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 
 use std::collections::BTreeMap;
@@ -63,7 +60,7 @@ struct Rival {
 }
 
 impl Conflict {
-    /// Returns a rival membership that a quorum of its own voters has reported, if any.
+    /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
     fn rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
@@ -105,12 +102,12 @@ impl Group {
     /// Whether the log is known to have no client command.
     fn has_no_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica (`is_lost`) may have lost its log, and still have data in its state machine.
+        // `is_lost` means that the replica may have lost its log. Its state machine may still have client data.
         !conflict.has_data && conflict.searched_up_to == end && !self.is_lost()
     }
 
-    /// Whether this node's disk was evidently wiped: the replica has no client data, and a rival has recorded another incarnation
-    /// (data directory id) for this node.
+    /// Whether a wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no client
+    /// data, and a rival has recorded another incarnation (data directory id) for this node.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |it: &Rival| {
             it.membership
@@ -129,7 +126,7 @@ impl Group {
         reported.filter(|_| self.has_no_client_data(conflict) && self.is_in_conflict())
     }
 
-    /// Whether the replica must not lead, because the other history takes precedence. Otherwise:
+    /// Whether the other history takes precedence. The replica must not lead in that case. Otherwise:
     ///
     /// 1. One node creates a group, and two more join.
     /// 2. The first node is wiped or rolled back, and leads the group alone again.
@@ -139,9 +136,9 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
-        // The rival's history has grown out of this node: it has recorded this node, while this history has never recorded the
-        // rival. This history also still has its initial members ("founders"), which the last condition checks.
-        let rival_has_grown = |node: &NodeId, reported: &Membership| {
+        // The other history has added members since this disk was wiped or copied: it has recorded this node, while this history
+        // has never recorded the rival. The last condition checks that this history still has its initial members (founders).
+        let rival_has_added_members = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
                 && !own.founders_differ_from(own)
@@ -155,7 +152,7 @@ impl Group {
             .rival_quorum()
             .is_some_and(|reported| reported.members.contains_key(&self.node))
             || rivals.any(|(node, it)| {
-                rival_has_grown(node, &it.membership) || rival_predates_wipe(&it.membership)
+                rival_has_added_members(node, &it.membership) || rival_predates_wipe(&it.membership)
             })
     }
 
@@ -171,11 +168,12 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// In that case, the comparison of histories treats the log that would win an election as a leader's log. Otherwise:
+    /// An uncommitted entry normally proves a conflict only if it is in a leader's log. Between such rivals, it also does so in the
+    /// log that would win an election. Otherwise:
     ///
-    /// 1. A leader finds a replica whose committed entries it lacks, and steps down.
+    /// 1. A leader discovers that it lacks a replica's committed entries, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
-    /// 3. It is elected again.
+    /// 3. The former leader is elected again.
     pub(in crate::raft) fn is_leaderless_conflict(
         &self,
         sender: Sender,
@@ -184,12 +182,14 @@ impl Group {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
-    /// Whether a rival whose append has contradicted a committed entry remains a rival, although the summaries show no conflict.
+    /// Whether the sender remains a rival because of an earlier append that contradicted a committed entry. The summaries may not
+    /// show such a conflict.
     ///
-    /// It remains one while it is in the term of that append, or while its log would win this replica's vote.
+    /// The sender remains a rival while it is in the term of that append. In later terms, it remains one while it still has the
+    /// contradicting entry, and its log would win this replica's vote.
     ///
-    /// Entries of a later term in the rival's log end the conflict only if the rival has committed as much as this replica.
-    /// Otherwise:
+    /// The entry is assumed to be replaced only if the rival's log ends in an earlier term, or if it ends in a later term and the
+    /// rival has committed as much as this replica. A later term alone is not enough. Otherwise:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each appends an entry of a later term to the other's log.
@@ -203,14 +203,15 @@ impl Group {
             return false;
         };
         let is_behind = theirs.commit.0 < self.log.commit();
-        let has_same_log = theirs.last_term() == term || (theirs.last_term() > term && is_behind);
+        let still_has_entry = theirs.last_term() == term || (theirs.last_term() > term && is_behind);
         let would_win = !theirs.leads && self.log.last_term() < term;
-        term == sender.term || (has_same_log && would_win)
+        term == sender.term || (still_has_entry && would_win)
     }
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
-        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum.
+        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. A node is related if
+        // it is a member or the leader, or if any node may join and its group has the same initial members.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == crate::raft::Joins::Open
@@ -296,13 +297,14 @@ impl Group {
         }
     }
 
-    /// Continues the search for a client command in the log of a replica with rivals. A compacted entry counts as one.
+    /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if it has
+    /// none. A compacted or unreadable entry is assumed to be a client command.
     ///
-    /// `is_upkeep` returns true for a maintenance command, which holds no client data.
+    /// `is_maintenance` returns true for a command that holds no client data.
     pub(crate) fn search_for_data(
         &mut self,
         source: &mut dyn Source,
-        is_upkeep: &dyn Fn(&Bytes) -> bool,
+        is_maintenance: &dyn Fn(&Bytes) -> bool,
     ) {
         let Some(conflict) = self.history.conflict.as_mut().filter(|it| !it.has_data) else {
             return;
@@ -317,7 +319,7 @@ impl Group {
         }
         match self.log.blocks(next, last, SEARCH_BYTES, source) {
             Ok(blocks) => {
-                conflict.has_data = blocks.iter().any(|block| has_command(block, is_upkeep));
+                conflict.has_data = blocks.iter().any(|block| has_command(block, is_maintenance));
                 let end = blocks.last().map(|block| (block.last(), block.term()));
                 conflict.searched_up_to = end.unwrap_or(conflict.searched_up_to);
             }
@@ -328,12 +330,12 @@ impl Group {
 
 /// Whether the block has a client command.
 ///
-/// A witness stores no payloads, so all its commands count as client commands. That keeps it from being deleted while its history
-/// needs its vote.
-fn has_command(block: &Block, is_upkeep: &dyn Fn(&Bytes) -> bool) -> bool {
+/// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
+/// from being deleted while its history needs its vote.
+fn has_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
     let mut commands = block.entries().filter(|it| it.kind == EntryKind::Normal);
     commands.any(|entry| {
-        block.is_headers_only() || !(entry.payload.is_empty() || is_upkeep(&entry.payload))
+        block.is_headers_only() || !(entry.payload.is_empty() || is_maintenance(&entry.payload))
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
 //! member announces its format with a configuration change, whenever the group has recorded a different one for it. The group's
-//! format is the minimum over the members that apply commands ([`Formats::in_force`]).
+//! format is the lowest among the members that apply commands ([`Formats::in_force`]).
 //!
 //! A proposal must not use a newer format than the group's. Otherwise:
 //!
@@ -14,8 +14,8 @@
 //! announced the new format, its commands may be in the log. The group's format therefore never decreases, and an older node halts
 //! at the first such command.
 //!
-//! A group also records the format in which it was created (*founded*), so that a new release can treat new groups differently.
-//! That format is packed into the upper 16 bits of a stored format number. Releases without this feature preserve those bits.
+//! A group also records its **founding format**: the format of the nodes that created it. A new release can thus treat new groups
+//! differently. The founding format is stored in the upper 16 bits of the group's format number, which earlier releases preserve.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub const FIRST_FORMAT: u32 = 1;
 /// The number of low bits of a packed number that hold the format.
 const FORMAT_BITS: u32 = 16;
 
-/// Packs a format, and the format in which the group was created, into one number.
+/// Packs a format and the group's founding format into one number.
 fn pack(format: u32, founded_in: u32) -> u32 {
     format | founded_in << FORMAT_BITS
 }
@@ -49,8 +49,8 @@ pub struct Formats {
     pub(in crate::raft) group_format: u32,
     /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// Hashes of the group's initial members. They are unrelated to formats, but the public [`Membership`] cannot gain a private
-    /// field without breaking its users.
+    /// Checksums of the group's initial members. This field is unrelated to formats. It is here because a new private field in
+    /// [`Membership`] would break that struct's public API.
     pub(in crate::raft) founders: Founders,
     /// A summary of the replica's log, which is here for the same reason. It is set only while a membership is stored or sent.
     pub(crate) history_summary: AttachedSummary,
@@ -59,7 +59,7 @@ pub struct Formats {
 impl Formats {
     /// Returns the formats of a group that is created on a node with this format.
     ///
-    /// The format in force is still [`FIRST_FORMAT`], because another initial member may run an older release.
+    /// [`Self::in_force`] still returns [`FIRST_FORMAT`], because another initial member may run an older release.
     pub fn founding(format: u32) -> Self {
         Self {
             group_format: pack(0, format),
@@ -67,7 +67,7 @@ impl Formats {
         }
     }
 
-    /// Returns the format in which the group was created, or zero unless all initial members used [`Self::founding`].
+    /// Returns the group's founding format. It is zero (unknown) unless all initial members used [`Self::founding`].
     ///
     /// Initial members with different formats agree on the lowest one, once each has announced its own.
     pub fn founded_in(&self) -> u32 {
@@ -102,7 +102,8 @@ impl Formats {
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
         }
-        // A member that was downgraded to the first format does not know the format in which the group was created.
+        // The lowest announced founding format is kept. A member that was downgraded to the first format does not know the founding
+        // format, so its announcement is skipped.
         let announcements = reported.values().map(|&number| unpack(number));
         let announcements = announcements.filter(|(format, _)| *format > FIRST_FORMAT);
         let founded_in =
@@ -151,7 +152,8 @@ impl Group {
         }
         let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
-        // Only one change can be pending at a time. The one that records the node's incarnation (data directory id) is more urgent.
+        // Only one change can be pending at a time, and the change that records the node's incarnation (data directory id) goes
+        // first. Incarnation 0 means that none will be recorded.
         let is_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // A replica that rejoins after losing its disk is a learner at first, and announces only once it has its final role. If it
@@ -163,8 +165,8 @@ impl Group {
 
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
-    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It does so
-    /// sooner if another change is applied first.
+    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. If another
+    /// configuration change is applied meanwhile, it repeats the announcement sooner.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;
@@ -242,6 +244,7 @@ mod tests {
             MemberRole::Learner,
         ];
         let mut members = Membership::new((1..).map(id).zip(roles.map(member)).collect());
+        // Each row has the announcing node, its format, and the expected usable format.
         for (node, format, usable) in [(1, 2, 1), (2, 2, 2), (2, 1, 1), (2, 2, 2)] {
             members.formats = members
                 .formats

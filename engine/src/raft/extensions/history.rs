@@ -1,21 +1,24 @@
 //! How a replica checks a peer's history before it follows that peer or votes for it.
 //!
 //! A group that was bootstrapped twice, or restored from old disks, can have two logs with different entries at the same index and
-//! term. These are two **histories**, and Raft's log matching cannot distinguish them.
+//! term. Raft's log matching cannot distinguish these two **histories**.
 //!
-//! Each leader therefore draws a random number for its term, the **mark**. A replica stores the marks of its log as a list, the
-//! **lineage**. To check a peer, it requests the peer's **summary**, which holds the lineage and the last committed entry. It then
-//! compares that with its own ([`super::lineage`]). A peer with another history is a **rival**, and is ignored
-//! ([`super::conflict`]).
+//! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
+//! its log. That list is its **lineage**.
 //!
-//! - A new leader sends its summary ahead of its first append. The follower compares it, follows, and stores the lineage.
-//! - A follower defers the messages of an unchecked leader, and sends `HistoryRequest`. It handles them if the check passes.
-//!   The response also has the last index that the follower has acknowledged, which reveals a rollback of the follower's disk.
-//! - A voter checks a candidate whose [incarnation](super::incarnation) (the id of its data directory) is not recorded.
-//! - A voter also checks a candidate whose last entry is from a term that the voter has seen, but has no entries from.
-//! - Responses need no check, because their senders have checked this replica.
+//! A replica checks a leader before it follows it:
 //!
-//! A check is valid for one term and one connection.
+//! 1. The replica defers the leader's messages, and sends `HistoryRequest`.
+//! 2. The leader responds with a summary of its log, which has its lineage and its last committed entry.
+//! 3. The replica compares that summary with its own ([`super::lineage`]).
+//! 4. If they match, the replica handles the deferred messages, and adopts the leader's lineage. If not, the leader is a **rival**,
+//!    and its messages are ignored ([`super::conflict`]).
+//!
+//! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
+//! connection. A voter checks only some candidates (`Group::needs_check`). Responses need no check, because their senders have
+//! checked this replica.
+//!
+//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory.
 
 use std::sync::Arc;
 
@@ -53,17 +56,18 @@ pub(in crate::raft) struct History {
     pending: Option<Box<PendingChecks>>,
     /// The rivals, if any.
     pub(in crate::raft) conflict: Option<Box<Conflict>>,
+    /// Whether the node must back up this replica's state before the replica accepts a peer.
     export: Export,
 }
 
 /// The progress of an export, which is a backup of the replica's state in a file.
 ///
 /// A lineage keeps a limited number of marks, so a peer may have [dropped](HistorySummary::has_dropped_marks_to_check) those that
-/// the check needs. The replica ignores such a peer until its node has exported its state. Otherwise:
+/// the check needs. The replica then cannot check that peer, and ignores it until the export is written. Otherwise:
 ///
-/// 1. All nodes run on earlier copies of their disks, under many successive leaders.
+/// 1. All nodes are started on earlier copies of their disks, and elect so many leaders that the old marks are dropped.
 /// 2. The original disks return one at a time.
-/// 3. No mark shows that the histories differ, so a snapshot overwrites each original.
+/// 3. No mark shows that the histories differ, so a snapshot overwrites the data on each original disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Export {
     /// The caller of the Raft core has not enabled exports.
@@ -150,8 +154,10 @@ fn is_from_candidate(rpc: &Rpc) -> bool {
 }
 
 impl Group {
-    /// Returns the membership as the log stores it, with a summary attached. The summary holds the lineage. For a joining witness,
-    /// its `commit` field holds the [barrier](super::barrier), which is the entry that the witness must reach before it votes.
+    /// Returns the membership as the log stores it, with a summary attached that holds the lineage.
+    ///
+    /// A joining witness (a voter without data) also stores its [barrier](super::barrier) in the summary's `commit` field. The
+    /// barrier is the committed entry that a candidate must have to get the witness's vote.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (term, index) = self.barrier_to_store().unwrap_or_default();
@@ -166,7 +172,7 @@ impl Group {
         membership.with_history_summary(summary)
     }
 
-    /// Returns whether the replica's stored metadata (its description) must be rewritten, and clears that flag.
+    /// Returns whether the stored membership and lineage must be written again, and clears that flag.
     pub(crate) fn take_description_changed(&mut self) -> bool {
         std::mem::take(&mut self.history.is_unsaved)
     }
@@ -176,7 +182,7 @@ impl Group {
     /// The summary is sent ahead of that entry, so the check adds no round trip to an election.
     pub(in crate::raft) fn create_term_mark(&mut self) {
         if self.incarnation == 0 {
-            return;
+            return; // Incarnation 0 disables the history check.
         }
         let mark = Mark {
             term: self.term(),
@@ -249,6 +255,7 @@ impl Group {
         let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
             return false;
         };
+        // A candidate is checked if the group has not recorded its incarnation, or if `has_skipped_term` holds.
         let is_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
         // The replica has seen the term of the candidate's last entry, but has no entry from it. It may have refused that term's
@@ -279,7 +286,7 @@ impl Group {
     fn defer_until_checked(&mut self, sender: Sender, rpc: Rpc) {
         self.request_history(sender.node);
         let may_defer = match &rpc {
-            // The caller of the core acts on a snapshot's file when it arrives, so the message cannot be handled later.
+            // The node acts on a snapshot's file as soon as it arrives, so the message cannot be handled later.
             Rpc::InstallSnapshot { .. } => false,
             Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_DEFERRED_BYTES,
             _ => true,
@@ -330,7 +337,7 @@ impl Group {
         }
     }
 
-    /// Returns this replica's view of its group, with this history.
+    /// Returns the body of a message that reports this replica's membership, its applied index and this summary.
     pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
@@ -355,7 +362,7 @@ impl Group {
         let reported = self
             .lifecycle
             .removal_notices()
-            .map(|reported| &reported.newest().incarnations);
+            .map(|notices| &notices.newest().incarnations);
         let own = &self.membership.incarnations;
         let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
         let recorded_incarnations = own.iter().chain(reported.into_iter().flatten());
@@ -390,7 +397,7 @@ impl Group {
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // A leader of an older term has been deposed, so its uncommitted entries are no evidence.
+        // A leader of an older term has been deposed, so its uncommitted entries prove no conflict.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         // While two rivals have no leader, the log that would win an election counts as a leader's, with its uncommitted entries.
@@ -401,21 +408,21 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let mut deferred = self.take_deferred(sender);
-        // A quorum recovery leaves an excluded replica in the membership until its removal, but the leader sends it nothing. This
-        // replica is therefore an active member of the peer's history only if the peer has also sent it a leader's message, or is
-        // already a rival.
+        // This replica is an active member of the peer's history if that history lists it, and the peer has sent it a leader's
+        // message or is already a rival. The listing alone is not enough: an operator's quorum recovery (`recovery.rs`) keeps an
+        // excluded replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
         let is_member = is_from_rival_or_leader && reported.counts(self.node, self.incarnation);
         match relation {
-            // A known rival stays one while its summary still contradicts this replica's.
+            // The summaries agree, but the peer's earlier append has contradicted a committed entry.
             Relation::Same if self.is_still_contradicting(sender, &theirs) => {
                 self.on_rival(sender, reported);
             }
             Relation::Same => {
                 self.remove_rival(sender.node);
-                // A log that lacks an entry which this replica has acknowledged was rolled back. The replica is quarantined.
-                if self.lacks_acknowledged(sender.term, &theirs) {
+                // A log that lacks an entry which this replica has acknowledged was rolled back. The replica must leave and rejoin.
+                if self.lacks_acknowledged_entry(sender.term, &theirs) {
                     self.history.is_unsaved = true;
                     return self.on_rollback(&reported);
                 }
@@ -427,14 +434,15 @@ impl Group {
                 }
                 // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
                 // provably has all of this replica's committed entries.
-                let coverage = if theirs.covers(&own) {
+                let peer_log = if theirs.covers(&own) {
                     Coverage::Proven
                 } else {
                     Coverage::Unknown
                 };
                 self.adopt_peer_commit(sender.node, &theirs);
-                self.on_membership_report(sender.node, sender.term, &reported, applied, coverage);
-                // A candidate that lacks a committed entry cannot win within one history (Raft §5.4.1).
+                self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
+                // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of
+                // this replica. Within one history, such a candidate could not win (Raft §5.4.1).
                 deferred.retain(|it| {
                     !is_from_candidate(&it.rpc) || !theirs.as_candidate_of(&own).contradicts(&own)
                 });
@@ -443,9 +451,8 @@ impl Group {
                 }
                 self.handle_deferred(deferred);
             }
-            Relation::Unproven => self.on_unproven(sender, deferred),
-            // `Branch`: the histories have diverged after a common start. `Foreign`: the group was bootstrapped twice.
-            Relation::Branch if self.is_recovery_between(&theirs, is_member) => {
+            Relation::Unproven => self.on_uncommitted_founding(sender, deferred),
+            Relation::Branch if self.differs_because_of_recovery(&theirs, is_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
                     sender.node,
@@ -461,9 +468,9 @@ impl Group {
 
     /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
     ///
-    /// Its deferred messages are dropped, except for vote requests with a shorter log, which Raft refuses. Those requests give this
-    /// replica the candidate's term. Without them, each of the replica's own campaigns could be a term behind.
-    fn on_unproven(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
+    /// Its deferred messages are dropped, except for vote requests with a shorter log. Raft refuses those, but this replica learns
+    /// the candidate's term from them. Each of the replica's own campaigns could otherwise be a term behind.
+    fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
             .membership
@@ -479,9 +486,9 @@ impl Group {
     /// Whether the histories differ because a [quorum recovery](super::recovery) has excluded one of the two replicas.
     ///
     /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
-    /// so a log's last term shows how many it has seen. The current term does not, because an excluded replica can learn the
-    /// survivors' term. `is_member` says whether this node is an active member of the peer's history.
-    fn is_recovery_between(&self, peer: &HistorySummary, is_member: bool) -> bool {
+    /// so the term of a log's last entry shows the number of recoveries. The current term does not, because an excluded replica can
+    /// learn it from the other side. `is_member` says whether this node is an active member of the peer's history.
+    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_member: bool) -> bool {
         let (own, theirs) = (
             recovery_count(self.log.last_term()),
             recovery_count(peer.last_term()),
@@ -493,7 +500,7 @@ impl Group {
     ///
     /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated summary
     /// therefore causes no false result.
-    fn lacks_acknowledged(&self, term: Term, leader: &HistorySummary) -> bool {
+    fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
         let has_current_nonce = leader.leads && leader.nonce == self.history.random;
         let mark = leader.lineage.mark_of(term);
         let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
@@ -502,7 +509,8 @@ impl Group {
         has_current_nonce && lacks_entry && !self.is_joining()
     }
 
-    /// Handles a peer of an earlier release, which has no summary. It is trusted, unless it is a rival or an uncounted incarnation.
+    /// Handles a peer of an earlier release, which has no summary. The peer is trusted, unless it is a rival or the group has
+    /// recorded another incarnation of its node.
     fn on_history_unsupported(&mut self, sender: Sender) {
         let deferred = self.take_deferred(sender);
         let is_replaced = !self.is_joining()
@@ -518,7 +526,7 @@ impl Group {
         self.handle_deferred(deferred);
     }
 
-    /// Takes the deferred messages of a peer that has responded. Its next message may cause another request at once. Otherwise:
+    /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick. Otherwise:
     ///
     /// 1. A candidate's pre-vote causes this tick's only request.
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
@@ -572,7 +580,7 @@ impl Group {
             let lineage = lineage.unwrap_or_default();
             if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1 (Raft §5.3). They are truncated now, so that the stored lineage matches the entries.
-                self.log.seal();
+                self.log.seal(); // Encodes the newest entries into a block first.
                 self.log.truncate(Index(1));
                 self.on_truncate(Index(1));
             }

@@ -10,36 +10,32 @@
 //! leader records the incarnation of each member with a configuration change. From then on, each replica counts only that
 //! incarnation's responses, and votes only for that incarnation.
 //!
-//! A lagging replica may still have a node's old incarnation on record after the new one has joined. Two exceptions cover that:
+//! A replica that has not applied the record yet still accepts a wiped node as the original member. `docs/internals/membership.md`
+//! lists the cases of this known gap.
 //!
-//! - The replica follows the new incarnation as leader, if the leader's term is later than that of the replica's membership. Both
-//!   must also have the same [history](super::history), which means that their logs have not diverged.
-//! - A voter ignores its own record if the candidate has applied a newer configuration. Configurations are committed in one order,
-//!   so the candidate then has the more recent record of both nodes.
+//! # Outdated records
 //!
-//! The protection has a known gap. A replica that has not applied the record yet accepts a wiped node as the original member.
-//! `docs/internals/membership.md` lists the cases.
+//! A lagging replica may still have a node's old incarnation on record after the new one has joined. It accepts the new one:
 //!
-//! A heartbeat's commit index may be based on the acknowledgements of an earlier incarnation. A replica therefore does not trust
-//! that index until it has applied the record of its own incarnation. Until then, it commits only entries that an append of the
-//! current term has confirmed (`Group::heartbeat_commit_limit`).
+//! - As leader, if the leader's term is later than the term of the replica's last applied configuration change. Their logs must
+//!   not have diverged ([`super::history`]).
+//! - As candidate, if the candidate has applied a newer configuration, and thus has the more recent record.
 //!
-//! # Uncounted replicas
+//! A leader's match index may be outdated too, because the old incarnation has acknowledged those entries. A replica therefore
+//! limits the commit index in a heartbeat until its own incarnation is recorded (`Group::heartbeat_commit_limit`).
 //!
-//! A replica is **uncounted** if its group has recorded another incarnation of its node, so its votes and acknowledgements do not
+//! # How a wiped node returns
+//!
+//! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not
 //! count. It recovers without an operator:
 //!
-//! 1. The replica sends a member a message, such as a vote request, a response, a heartbeat, `Join` or `MembershipRequest`.
+//! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
 //! 2. The member responds with a `RemovalNotice`, whose membership has the other incarnation.
-//! 3. The replica stops voting and campaigning.
-//! 4. Its node deletes it and joins again (`shard/rejoining.rs`). A replica with data first waits for the notices of a quorum.
-//!
-//! The replica accepts a notice only from a member with the same history. The notice must also pass the checks of
-//! [`super::removal`], so a member that has missed the replica's rejoin is ignored. Earlier releases ignore a notice whose
-//! membership contains their node.
-//!
-//! The replica's `Join` makes the leader remove the recorded incarnation, which may still be running. The leader therefore acts
-//! only on a repeated `Join`, and only if that incarnation has not responded for an election timeout ([`super::joining`]).
+//! 3. The replica checks that the notice is current ([`super::removal`]), and that the two logs have not diverged. It then stops
+//!    voting and campaigning. An earlier release ignores the notice, because the membership in it still lists its node.
+//! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
+//! 5. The leader removes the recorded incarnation, and adds the new one. The recorded one may still be running, so the leader waits
+//!    until it has not responded for an election timeout, and until the join request is repeated ([`super::joining`]).
 
 use crate::raft::Joins;
 use crate::raft::membership::{Member, MemberRole, Membership};
@@ -78,7 +74,7 @@ impl Identity {
 impl Group {
     /// Whether this message is accepted from the sender's incarnation. An uncounted sender may get a removal notice.
     ///
-    /// A leader also notes the incarnations of responding peers, and enforces them before the log has recorded them.
+    /// A leader also remembers the incarnations of responding peers, and enforces them before the group has recorded them.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
@@ -94,15 +90,15 @@ impl Group {
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
             }
-            // This request only asks for a committed index (the barrier), and counts towards no quorum. It must pass: a sender that
-            // may have lost data (a quarantined replica) accepts no removal notice before it has that index.
+            // This request only asks for a confirmed commit index, and counts towards no quorum. It must be accepted, because a
+            // replica that may have lost data needs that index before it accepts a removal notice (`quarantine.rs`).
             Rpc::BarrierRequest { .. } => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return true;
             }
-            // Another incarnation of a member can lead only in a later term than that of the applied membership.
+            // Another incarnation of a member can lead only in a later term than that of the last applied configuration change.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -153,7 +149,7 @@ impl Group {
             return true;
         }
         let known = self.incarnation_of(from);
-        // Only a response shows that the sender has accepted this leader's history, so only a response is noted.
+        // Only a response shows that the sender follows this leader, so the incarnation is remembered only from a response.
         if let Role::Leader(leader) = &mut self.role
             && known.is_none()
             && matches!(
@@ -211,7 +207,7 @@ impl Group {
     ///
     /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
     /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
-    /// 3. The other members have no record of its incarnation, so it does not yield to them, and leads alone again.
+    /// 3. The other members have no record of its incarnation, so it does not step down for them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let is_new = |it: &Change| !self.configuration.contains(it.node());
         let mut change = change.clone();
@@ -271,7 +267,7 @@ impl Group {
             )
         };
         if let Err(reason) = self.append_conf_change(&change) {
-            tracing::debug!(group = %self.id, %reason, "members are admitted later");
+            tracing::debug!(group = %self.id, %reason, "cannot record the members' incarnations yet");
         }
     }
 }
@@ -303,14 +299,15 @@ impl Group {
 
     /// Returns the role and address with which an uncounted replica rejoins, or `None` if the replica must not be deleted yet.
     ///
-    /// A replica that has data, or is quarantined (`is_lost`), waits for the notices of a quorum. One member may lack that data.
+    /// A replica that has data, or may have lost its log (`is_lost`), waits for the notices of a quorum. A single member that has
+    /// sent a notice may lack that data.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.uncounted_in()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
         if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
-        // A replica that is already joining keeps the role and address that it has requested.
+        // A replica that is already joining keeps the role and address that it has requested (`wished_place`).
         if let Some(requested) = self.wished_place().filter(|_| self.is_joining()) {
             return Some(requested);
         }
@@ -318,13 +315,13 @@ impl Group {
         let Some(own_record) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // The wiped node was bootstrapped again. If that call repeated the group's initial members (its founders), it may have an
-        // outdated address, and the group's record is used. A call with other members has the node's current address.
+        // The wiped node was bootstrapped again, with a list of members. If that list equals the group's initial members (its
+        // founders), its address may be outdated, and the group's record is used. Any other list has the node's current address.
         if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
             member.address = own_record.address.clone();
         }
-        // A joining voter is a learner at first, and announces its command format before it is promoted. A learner without that
-        // announcement has therefore lost its disk while joining, and still needs the promotion.
+        // A joining voter is a learner at first, and announces its supported command format (`formats.rs`) before it is promoted.
+        // A learner without that announcement has therefore lost its disk while joining, and still needs the promotion.
         let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
         if missed_promotion && own_record.role == MemberRole::Voter {

@@ -3,21 +3,18 @@
 //! The node drives its own membership change. The caller sets a desired membership ([`Wish`]), and the replica repeats its request
 //! until the applied membership matches. Each request is idempotent. A node becomes a voter in these steps:
 //!
-//! 1. The new replica sends `Join` to any member, which forwards it to the leader. It also requests a **barrier**: a commit index
-//!    that a quorum confirms after the replica was created ([`super::barrier`]).
+//! 1. The new replica sends `Join` to any member, which forwards it to the leader. It also asks the leader for the current commit
+//!    index, which a quorum confirms. This index is the replica's **barrier**.
 //! 2. The leader adds the node as a learner, and sends it appends.
 //! 3. The replica accepts no entries yet. Once it has its barrier, it responds with `StateMissing`.
-//! 4. The leader sends a snapshot. One that covers the barrier makes the replica a member, with the state and the membership.
+//! 4. The leader sends a snapshot. The replica installs it if it reaches the barrier, and is a member from then on.
 //! 5. The learner sends `Join` again, and the leader promotes it when it has caught up (thesis §4.2.1).
 //!
 //! A witness, which votes but stores no data, is added in its final role in step 2.
 //!
-//! # Votes of a joining replica
-//!
-//! A replica is *joining* until step 4, and never campaigns in that time. A candidate can still ask for its vote: the node may have
-//! been added as a witness or directly as a voter, or the candidate may have an old configuration with an earlier replica of this
-//! node. The joining replica grants the vote only if it has its barrier, and if the candidate's log and applied configuration both
-//! reach the barrier's index. It also starts with the term and vote of an earlier replica, if the node still stores them.
+//! A replica is *joining* until step 4, and never campaigns in that time. It votes only for a candidate that has reached its
+//! barrier ([`super::barrier`] gives the reason). It starts with the term and vote of the node's earlier replica, if there was one
+//! and the node still stores them.
 //!
 //! # Stale requests
 //!
@@ -27,11 +24,8 @@
 //! - The group records each member's incarnation, which is the id of its data directory ([`super::incarnation`]). The leader
 //!   ignores a request from another incarnation while the recorded one responds.
 //! - A witness must ask twice. It votes as soon as it is added, so the leader needs evidence that it still runs.
-//!   For the same reason, it asks only when it has stored its barrier.
 //!
-//! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. A former witness may be added
-//! as a member with data before its old replica is deleted. That replica's log has no payloads, so it gets the state from a peer
-//! (`shard/refill.rs`).
+//! A node that has left a group returns only by joining: it refuses to bootstrap that group id again.
 
 use std::collections::BTreeSet;
 
@@ -71,9 +65,9 @@ pub(in crate::raft) struct MembershipGoal {
 pub(in crate::raft) struct JoinRound {
     /// The incarnation that has sent the request.
     incarnation: u64,
-    /// The leader's commit index at the request. A learner must reach it before it is promoted.
+    /// The leader's commit index at the time of the request. A learner must reach it before it is promoted.
     target: Index,
-    /// The leader's tick count at the request.
+    /// The leader's tick count at the time of the request.
     pub(in crate::raft) tick: u64,
     /// Whether the node asks to be a witness, and cannot vote yet because it has no barrier.
     pub(in crate::raft) lacks_barrier: bool,
@@ -115,10 +109,13 @@ impl Group {
         }
     }
 
-    /// Whether this node is a member with this role and address, according to the applied membership.
+    /// Whether the join is complete: this node is a member with this role and address, according to the applied membership.
     ///
-    /// The result is `false` in a joint configuration, and while a conflict with another history of the group stops the replica. It
-    /// is also `false` until the group has recorded this node's current incarnation (the id of its data directory).
+    /// The result is `false` in these cases too:
+    ///
+    /// - The configuration is joint.
+    /// - The replica has stopped serving, because its log has diverged from a peer's.
+    /// - The group has not recorded this node's current incarnation (the id of its data directory) yet.
     pub fn has_place(&self, requested: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
@@ -148,7 +145,7 @@ impl Group {
             return;
         }
         membership_goal.ticks_until_request = interval;
-        // `is_lost` means that the replica may have lost votes or entries (it is quarantined). It must leave before it can join.
+        // `is_lost` means that the replica may have lost votes or entries. It must leave before it can join again.
         if self.is_lost() {
             self.request_own_removal();
             return;
@@ -165,10 +162,10 @@ impl Group {
         }
     }
 
-    /// Continues a join after the replica has restored its state, or the group has recorded the newest
-    /// [command format](super::formats) that this node can apply.
+    /// Continues a join after the replica has restored its state, or the group has recorded its format.
     ///
-    /// A learner announces that format before it asks for promotion. Otherwise:
+    /// The [format](super::formats) is the newest version of the state machine's commands that this node can apply. A learner
+    /// announces it before it asks for promotion. Otherwise:
     ///
     /// 1. The join completes, and the node stops.
     /// 2. The group has a voter whose format is unknown.
@@ -194,8 +191,7 @@ impl Group {
 
     /// Whether this replica is joining as a new witness.
     ///
-    /// The result is `false` while the group still lists an earlier incarnation of this node (`is_uncounted`), which must be
-    /// removed first.
+    /// The result is `false` while the group still lists an earlier incarnation of this node, which must be removed first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|requested| requested.role);
         role == Some(MemberRole::Witness) && self.is_joining() && !self.is_uncounted()
@@ -219,8 +215,8 @@ impl Group {
         others.remove(&self.node);
         let is_witness = request.member.role == MemberRole::Witness;
         let lacks_barrier = is_witness && self.awaits_barrier();
-        // A replica is "uncounted" while the group lists an earlier incarnation of its node. Such a witness sends its request
-        // without waiting for the barrier, because a leader of an earlier release does not give it one.
+        // While the group lists an earlier incarnation of this node, only a witness requests its barrier. It then sends its join
+        // request without waiting for the response, because a leader of an earlier release sends none.
         if lacks_barrier || (self.awaits_barrier() && !self.is_uncounted()) {
             self.request_barrier(others.clone());
         }
@@ -236,6 +232,7 @@ impl Group {
         } else if self.awaits_barrier() {
             self.send(to, Rpc::MembershipRequest); // The response lists the members, which include the leader.
         } else {
+            // A new witness votes as soon as it is added, so its barrier must be on the disk first.
             self.send_when_durable(to, request);
         }
     }
@@ -257,8 +254,9 @@ impl Group {
     /// Asks for this node's removal. A leader first tries one leadership transfer. The last member ends the group instead.
     fn request_to_leave(&mut self) {
         if !self.configuration.contains(self.node) {
-            return; // The removal is applied. The replica waits for the remaining members' removal notices.
+            return; // The removal is applied. The replica waits until the remaining members confirm it (`removal.rs`).
         }
+        // The leader refuses the change if the membership has changed after this index.
         let expected_index = if self.is_joining() {
             self.lifecycle.leader_commit().unwrap_or_default() // The stored membership may be that of an earlier replica.
         } else {
@@ -286,7 +284,7 @@ impl Group {
         if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
-        // Every peer that may lead is eligible, and the one with the longest log is chosen. The 0 only breaks ties.
+        // The peer with the longest log is chosen among all that may lead. The first argument selects among equal logs.
         let best_transferee = self.best_transferee(0, |_| true).map(|(id, _)| id);
         let has_tried_transfer =
             self.lifecycle
@@ -353,6 +351,7 @@ impl Group {
                 .incarnations
                 .insert(request.node, request.incarnation);
         }
+        // The new membership is computed only to check that the change is valid.
         let next = self.membership.changed(&change, self.log.last().next());
         next.map_err(JoinRefusal::from)?;
         self.try_append_conf_change(&change);
@@ -364,7 +363,8 @@ impl Group {
 
     /// Adds a wiped node (one that has a new data directory) as soon as its former incarnation is removed.
     ///
-    /// If the node is wiped again between the two changes, it looks like a member that has left, and does not rejoin by itself.
+    /// The leader does not wait for another request. A node that is wiped again between the two changes would look like a member
+    /// that has left, and would not rejoin by itself.
     pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -402,8 +402,8 @@ impl Group {
         let known = self.membership.incarnations.get(&node).copied();
         if request.incarnation != 0 && known.is_some_and(|known| known != request.incarnation) {
             // The group lists another incarnation of this node. If that incarnation still responds, the request is a delayed one.
-            // A first request removes nothing: its sender only receives the membership. The sender then checks that no second
-            // process with its node id runs at the recorded address, and repeats the request.
+            // The first request never removes it. The sender gets the membership in response, checks that no second process with
+            // its node id runs at the recorded address, and only then repeats the request.
             let may_remove =
                 self.is_repeated_request(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
@@ -467,7 +467,8 @@ impl Group {
         interval.is_some_and(|interval| (REPEAT_TICKS..=timeout_ticks).contains(&interval))
     }
 
-    /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation.
+    /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation. The caller can then use
+    /// [`Self::skip_repeat_interval`] in the node's other groups.
     pub(crate) fn replacing_incarnation(&self) -> Option<(NodeId, u64)> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -506,7 +507,7 @@ impl Group {
         previous.filter(|previous| previous.incarnation == round.incarnation)
     }
 
-    /// Records whether a node still lacks its barrier. A node's first request is skipped, because it never adds a witness.
+    /// Records whether a node still lacks its barrier. Nothing is recorded for its first request, which never adds a witness.
     fn record_barrier_state(&mut self, node: NodeId, lacks_barrier: bool) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)

@@ -3,18 +3,18 @@
 //! Raft assumes that an index and a term identify one entry (Raft §5.3). Two mistakes break that assumption, because they reuse
 //! indexes and terms:
 //!
-//! - A **second founding**: the group is bootstrapped (founded) again on empty disks.
-//! - A **branch**: a majority is restored from earlier copies of its disks, and accepts new writes.
+//! - The group is bootstrapped (*founded*) a second time, on empty disks.
+//! - A majority is restored from earlier copies of its disks, and accepts new writes. Its log then *diverges* from the original.
 //!
-//! Replicas detect both by comparing random numbers ([`super::history`]). Each leader draws a number for its term. That number and
-//! the term's position in the log form a **mark**. The mark of the leader that wrote entry 1 identifies the founding.
+//! Random numbers reveal both mistakes. Each leader draws a number for its term. That number and the term's position in the log are
+//! the term's **mark**. The mark of the leader that wrote entry 1 identifies the founding.
 //!
-//! A replica keeps the marks of the founding and of the latest terms, which are its **lineage**. Replicas exchange their lineages
-//! and last committed entries in a [`HistorySummary`]. Two different marks for one term prove that the histories differ:
+//! A replica keeps the marks of the founding and of the latest terms. This list is its **lineage**, which it sends to its peers in
+//! a [`HistorySummary`] ([`super::history`]). Two different marks for one term prove that the histories differ:
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
-//!                            └── term 2: e0                    a branch: the same founding, another leader of term 2
+//!                            └── term 2: e0                    diverged: the same founding, another leader of term 2
 //!                  term 1: 55                                  a second founding
 //! ```
 //!
@@ -58,7 +58,7 @@ impl Mark {
 /// The marks of one log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Lineage {
-    /// The random number of the leader that wrote entry 1. `None` if the group was imported, or created by an earlier release.
+    /// The random number of the leader that wrote entry 1. `None` if the group began from a backup, or on an earlier release.
     pub founding: Option<u32>,
     /// The marks, in ascending order of term.
     pub marks: Box<[Mark]>,
@@ -178,14 +178,16 @@ impl HistorySummary {
         last_marked_term.unwrap_or_default().max(self.commit.1)
     }
 
-    /// Whether this replica provably has all entries that `other` knows to be committed.
+    /// Whether this summary proves that its replica has all entries that `other` knows to be committed. Such a replica can continue
+    /// the group without `other`, and no data is lost.
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (index, term) = other.commit;
         let mark = other.lineage.mark_of(term);
         self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
 
-    /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`.
+    /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
+    /// then differ without any proof.
     ///
     /// The check needs the mark of that entry's term, and the next mark. A missing mark counts as dropped only if many later marks
     /// exist. In a shorter lineage, the gap comes from a leader of an earlier release, which draws no marks.
@@ -219,7 +221,7 @@ impl HistorySummary {
         committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
     }
 
-    /// Returns the marks that count as evidence: the committed ones, or all of a leader's.
+    /// Returns the marks that can prove a conflict: those of committed entries, or all marks if the replica leads.
     fn conclusive_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
         marks.filter(|mark| self.leads || mark.first <= self.commit.0)
@@ -231,7 +233,7 @@ impl HistorySummary {
 pub(in crate::raft) enum Relation {
     /// No evidence shows that the histories differ.
     Same,
-    /// The peer has a different founding, but has committed nothing. It may be a first leader that was deposed.
+    /// The peer has a different first entry, but has committed nothing. It may be the group's first leader, which was deposed.
     Unproven,
     /// The histories have the same founding, and have diverged since.
     Branch,
@@ -239,10 +241,10 @@ pub(in crate::raft) enum Relation {
     Foreign,
 }
 
-/// The facts about one replica that a comparison of histories uses. The two compared replicas are its *sides*.
+/// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The stored lineage of a [quarantined](super::quarantine) replica, which may have lost its log. It still shows the founding.
+    /// The stored lineage of a replica that may have lost its log ([`super::quarantine`]). It still identifies the founding.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -279,7 +281,8 @@ impl Evidence<'_> {
         }
     }
 
-    /// Whether both sides may stem from the same bootstrap. Without both founding marks, it relies on weaker evidence.
+    /// Whether both replicas may stem from the same bootstrap. If either lacks the founding's number, common marks and incarnations
+    /// decide.
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_founding_of(other).unwrap_or_else(|| {
@@ -303,16 +306,16 @@ impl Evidence<'_> {
         })
     }
 
-    /// Whether this side has recorded a different incarnation of the other side's node.
+    /// Whether this replica has recorded a different incarnation of the other replica's node.
     fn has_other_incarnation(&self, other: &Self) -> bool {
         let mut recorded_incarnations = self.recorded_incarnations.iter();
         recorded_incarnations
             .any(|known| known.0 == other.node_incarnation.0 && *known != other.node_incarnation)
     }
 
-    /// Whether this side may be an initial member of the other side's group, and too far behind to have recorded any incarnation.
+    /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // Only a newer release records a founding mark. If this side has one, its group may be newer than the other side's.
+        // Earlier releases record no founding number. If this replica has one, its group may have been founded after the other's.
         let may_be_newer_group =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

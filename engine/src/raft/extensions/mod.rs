@@ -10,7 +10,7 @@
 //! | | [`removal`] | A removed replica is deleted only when a quorum has applied its removal. |
 //! | Data loss | [`incarnation`] | A group records the id of each member's data directory, so a wiped node cannot vote. |
 //! | | [`quarantine`] | A replica that may have lost votes or entries counts for no quorum, and asks for its own removal. |
-//! | | [`refill`] | A replica without a usable state still votes, and gets a snapshot. |
+//! | | [`refill`] | A replica whose state machine is lost still votes, and gets a snapshot. |
 //! | | [`lineage`], [`history`], [`conflict`] | A replica follows no leader of a recreated or rolled-back copy of its group. |
 //! | | [`recovery`] | An operator shrinks a group that has lost its quorum. |
 //! | Thousands of groups | [`quiescence`] | An idle group sends no heartbeats. |

@@ -24,8 +24,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. It must also have the
-    /// highest election priority, which is 0.
+    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its `election_priority`
+    /// must also be 0, which is the highest priority.
     pub fn misses_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -48,7 +48,8 @@ impl Group {
         self.transferred_in != Term::ZERO
     }
 
-    /// Offers the leadership to a random voter, unless a voter is unreachable. An uneven spread is expected while a node is down.
+    /// Offers the leadership to a random voter. No offer is made while a voter is unreachable, because an uneven distribution of
+    /// the leaders is expected then.
     pub(crate) fn offer_leadership(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -62,7 +63,7 @@ impl Group {
         }
         leader.offered_to = voters.choose(&mut self.rng).map(|(id, _)| **id);
         if let Some(to) = leader.offered_to {
-            self.wake(None);
+            self.wake(None); // An idle group resumes its heartbeats. `None`: this replica leads, so no leader is notified.
             self.send(to, Rpc::LeadershipOffer);
         }
     }
@@ -76,7 +77,7 @@ impl Group {
 
     /// Requests a leadership transfer to this replica, if it could serve at once.
     pub(crate) fn request_leadership(&mut self) {
-        // The leader knows this replica's match index, but not its applied index.
+        // The follower checks its applied index itself, because the leader knows only its match index.
         let is_ready =
             self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
         if let Some(leader) = self.leader.filter(|_| is_ready) {
@@ -90,8 +91,9 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the leader's
-        // last index of a few ticks ago. That index is sampled every `WITNESS_DELAY_TICKS`, so a new leader has no sample yet.
+        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has reached the
+        // older of two samples of the leader's last index. A new leader has not taken both samples yet.
+        // The samples also serve the replication to witnesses, so their interval is `WITNESS_DELAY_TICKS`.
         let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS;
         let is_caught_up = |peer: &Progress| {
             peer.is_near(commit, PROMOTION_LAG)

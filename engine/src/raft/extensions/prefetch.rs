@@ -1,7 +1,7 @@
 //! Prefetches a replica's state into the CPU cache before the replica is run. See [`crate::prefetch`].
 //!
-//! Reading a pointer stalls unless the pointer itself is cached. Prefetching therefore has two steps: the first loads the
-//! structures that hold the pointers which the second follows.
+//! The address behind a pointer is known only when the pointer has been read, and that read stalls unless the pointer is cached.
+//! Prefetching therefore has two steps. `prefetch_near` loads the structures whose pointers `prefetch_far` follows later.
 
 use crate::prefetch;
 use crate::raft::{Group, Role};

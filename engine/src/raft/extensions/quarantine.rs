@@ -1,35 +1,25 @@
-//! A quarantined replica: one that may have lost votes or acknowledged entries.
+//! A quarantined replica: one that may have lost votes or acknowledged entries. `Group::is_lost` reports this state.
 //!
-//! A replica is quarantined when an operator's repair of a corrupt log has discarded its records, or when its disk was rolled
-//! back to an earlier copy. The node keeps the [id of its data directory](super::incarnation), as its other groups may be intact.
-//! Its peers therefore cannot detect the loss, and the replica must exclude itself. It grants no vote or pre-vote, does not
-//! campaign, and acknowledges no entries. It ignores heartbeats too, because a response asserts that it knows no newer term.
+//! A replica is quarantined when an operator has discarded its records from a corrupt log, or when its disk was rolled back to an
+//! earlier copy. Its peers still take it for the same member, so the replica must exclude itself. It does not vote, campaign or
+//! acknowledge entries. It does not respond to heartbeats either, because it may have forgotten a newer term.
 //!
-//! `Group::is_lost` reports this state. The replica leaves the group, and joins again:
-//!
-//! 1. It requests a [barrier](super::barrier): a current commit index, which a quorum confirms.
-//! 2. It proposes its own removal, on the condition that the membership has not changed after that index.
-//! 3. It sends `MembershipRequest` until a quorum of the remaining members has confirmed the removal with a *removal notice*.
-//! 4. Its node deletes it, and joins with a new replica ([`super::joining`]).
-//!
-//! A snapshot alone would not repair the replica:
+//! A snapshot from the leader would not make the replica safe again:
 //!
 //! 1. In a group of three, leader 2 and node 3 commit entry 9. Node 3 then loses its log.
 //! 2. Leader 2 sends node 3 a snapshot up to entry 8, and fails before it sends entry 9.
 //! 3. Node 3 votes for node 1, which lacks entry 9 too. The entry is lost.
 //!
-//! The removal is safe because the other members commit it without this replica. Each later election quorum includes a member with
-//! that change, and thus with all committed entries that the replica has acknowledged. A lost vote cannot elect a second leader in
-//! one term either, because that same member would have to vote for both.
+//! The replica therefore leaves the group, and joins again:
 //!
-//! The replica may have left and rejoined before, and forgotten that. A lagging member could then report that earlier removal. A
-//! notice therefore counts only if its sender has applied the log up to the barrier, which covers the latest rejoin.
+//! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier).
+//! 2. It proposes its own removal.
+//! 3. It asks the members for their membership. A member that has applied the removal responds with a `RemovalNotice`.
+//! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! The condition in step 2 makes the proposal invalid after a rejoin, because the rejoin changes the membership. Otherwise:
-//!
-//! 1. A copy of the proposal is delayed in the network.
-//! 2. The replica is removed, and joins again.
-//! 3. The copy removes the new replica. One more failure at that moment leaves the group without a quorum.
+//! This is safe because the other members commit the removal without this replica. Every later election thus needs the vote of a
+//! member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per term, so
+//! the replica's forgotten vote cannot give a term two leaders.
 
 use rand::Rng;
 
@@ -44,7 +34,7 @@ use crate::types::{Index, NodeId, Term};
 
 /// The replica repeats the proposal of its removal after this many rounds of membership requests.
 ///
-/// The node may have been added again before a quorum's removal notices arrived. No further notice would come then.
+/// It does so even if it has some removal notices. The node may have been added again since, and would then get no further notice.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
@@ -56,7 +46,7 @@ pub(in crate::raft) struct Quarantine {
     highest_barrier_index: Index,
     /// The rounds of membership requests so far.
     request_rounds: u32,
-    /// The role and address of a replica that has just detected its rollback, until [`Group::take_rollback`] takes them.
+    /// The role and address with which a rolled-back replica will rejoin. [`Group::take_rollback`] passes them to the node.
     rejoin_member: Option<Member>,
 }
 
@@ -73,7 +63,7 @@ impl Group {
             rejoin_member: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
-        // The barrier request gets a random nonce, which identifies its responses.
+        // The random number identifies the responses to this replica's barrier requests. `None`: no response has arrived yet.
         let barrier = Barrier::new(self.rng.random(), None);
         self.lifecycle.await_membership(barrier, Some(quarantine));
         self.add_contacts(reported.configuration().all());
@@ -85,7 +75,10 @@ impl Group {
         self.lifecycle.quarantine_mut()?.rejoin_member.take()
     }
 
-    /// Whether a peer's removal notice may be outdated: this replica is quarantined, and the peer is behind the barrier.
+    /// Whether a removal notice from a peer with this applied index may be outdated.
+    ///
+    /// A quarantined replica may have left and rejoined before, and forgotten that. A lagging peer could report that earlier
+    /// removal. The barrier lies after any such rejoin, so the peer must have applied the log up to the barrier.
     pub(in crate::raft) fn may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
@@ -97,16 +90,18 @@ impl Group {
         };
         let (from, term) = (sender.node, sender.term);
         match rpc {
+            // Only a leader sends messages of this scope.
             _ if rpc.scope() == Scope::Leader
                 && quarantine.leader.is_none_or(|latest| latest.0 <= term) =>
             {
                 quarantine.leader = Some((term, from));
                 self.election.leaderless_ticks = 0;
             }
+            // Each of these messages includes the sender's membership, which may show that this replica was removed.
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
-                // A quarantined replica cannot tell whether the sender's log covers its own.
+                // A quarantined replica may have lost its log, so it cannot compare that log with the sender's.
                 self.on_membership_report(
                     from,
                     term,
@@ -119,7 +114,8 @@ impl Group {
         }
     }
 
-    /// Sends the next requests towards this replica's removal: first for the barrier, then the proposal and membership requests.
+    /// Sends the next round of requests for this replica's removal. The replica first requests only its barrier. Once it has that,
+    /// it proposes the removal, and asks its peers for their membership.
     pub(in crate::raft) fn request_own_removal(&mut self) {
         let (
             Some(&Quarantine {
@@ -133,7 +129,7 @@ impl Group {
             return;
         };
         let others = self.known_peers();
-        // The request goes to the leader only if it was heard within two election timeouts. Otherwise the peers are tried in turn.
+        // The proposal goes to the leader if it has sent a message within two election timeouts, or else to each peer in turn.
         let has_recent_leader = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
         let leader = leader
             .filter(|_| has_recent_leader)
@@ -156,6 +152,10 @@ impl Group {
                 .is_some_and(RemovalNotices::has_reports)
         {
             let remove = vec![Change::Remove(self.node)];
+            // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:
+            // 1. A copy of the proposal is delayed in the network.
+            // 2. The replica is removed, and joins again.
+            // 3. The copy removes the new replica. One more failure at that moment leaves the group without a quorum.
             let change = ConfChange {
                 expected: Some(highest_barrier_index),
                 ..ConfChange::new(Transition::Auto, remove)

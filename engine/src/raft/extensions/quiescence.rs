@@ -2,55 +2,42 @@
 //!
 //! Thousands of idle groups would otherwise send ten heartbeats a second each, which would take most of a node's time.
 //!
-//! The public API calls this state "rest" (`Message::Rest`, `Limits::rest_ticks`, `Group::is_resting`). `Message::Rest` is the
-//! public form of `Quiesce`.
-//!
 //! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` and stops its
 //!    heartbeats.
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
-//! 3. A replica wakes at a request, a message or a relevant connection loss, or when the period ends after some hours.
+//! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
+//!
+//! The public API says "rest" for quiescence, as in `Group::is_resting`. `Message::Rest` is the public form of `Quiesce`.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. Lease reads need heartbeats, so they disable it.
 //!
 //! # When the leader dies
 //!
-//! A quiesced follower expects no heartbeats, so it relies on the transport, which monitors each node once for all groups.
-//!
-//! | Failure | Detection |
-//! |---|---|
-//! | The leader's process exits or restarts. | The connection closes, and the follower gets [`Input::PeerDown`] at once. |
-//! | The leader's node loses power, or is partitioned. | The transport reports `PeerDown` within seconds (`silence_timeout`). |
-//! | As above, but the follower wakes before that timeout. | The follower finds that the leader's node is silent (see below). |
+//! A quiesced follower expects no heartbeats, so it relies on the transport, which monitors each node once for all groups. The
+//! transport reports [`Input::PeerDown`] at once if the connection closes, and within seconds after a power loss or a partition.
 //!
 //! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
-//! in an order that the group id selects. The first begins at the next tick, and the rest follow a third of an election timeout
-//! apart, so that votes do not split (`Group::failover_delay_ticks`). Each of them responds to candidates at once. A voter that has
-//! not lost contact with the leader ignores the pre-vote, so one broken link deposes no leader.
+//! so that votes do not split. The group id selects this **failover order** (`Group::failover_delay_ticks`). A voter that still has
+//! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
-//! A node is **silent** when it has sent nothing for an election timeout, which the local node measures (`shard/peer_silence.rs`).
-//! Silence alone wakes no group, so a short pause causes elections only in groups that have requests. A follower that wakes under a
-//! silent leader campaigns at once if it is first in the order, and wakes the other voters if not.
+//! A request may wake a follower before the transport has noticed the failure. That follower begins the failover too, if the
+//! leader's node is **silent**: it has sent nothing for an election timeout (`shard/peer_silence.rs`). Silence alone wakes no
+//! group, so a short pause of a node causes elections only in groups that have requests.
 //!
 //! # Other failures
 //!
-//! - A leadership ends while the node's connections stay open. The leader sends each peer one `WakeUp` when it steps down, when its
-//!   replica is deleted, and when it removes that peer. A node whose log fails sends one for each of its replicas.
-//! - A follower's node fails. `PeerDown` wakes the leader. After a power loss, the leader counts the node as available until the
-//!   `silence_timeout`, even when it checks a configuration change. An awake leader would notice after one election timeout.
-//! - A voter was absent for at least an election timeout before the group quiesced, and then returns. It gets no heartbeats, and
-//!   its pre-vote wakes the leader. A wiped voter may know no current member, so the leader also wakes when that node connects.
-//! - The `Quiesce` message is lost. That follower's election timer expires, and its pre-vote wakes the leader.
-//! - A process hangs while its connections stay open. A replica wakes at its next request, or at the end of the period.
+//! | Failure | Reaction |
+//! |---|---|
+//! | A leader steps down, is deleted, or removes a peer. | The leader sends a `WakeUp` to each affected peer. |
+//! | A node's log fails while its connections stay open. | Each of the node's replicas sends a `WakeUp` to its peers. |
+//! | A follower's node fails. | `PeerDown` wakes the leader. Until then, membership changes assume that the node is up. |
+//! | A voter returns after the group has quiesced without it. | The leader wakes at its pre-vote, or when its node connects. |
+//! | A `Quiesce` message is lost. | That follower's election timer expires, and its pre-vote wakes the leader. |
+//! | A process hangs while its connections stay open. | A replica wakes at its next request, or when the quiescence times out. |
 //!
 //! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too.
 //! The transport's queue and the receiver's inbox both accept it even when they are full.
-//!
-//! A follower that wakes also wakes its leader. Otherwise:
-//!
-//! 1. A removed member returns, does not know the leader, and asks the followers for their votes.
-//! 2. The followers refuse, and their election timers run again.
-//! 3. They get no heartbeats, and replace a healthy leader.
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -64,7 +51,7 @@ use crate::types::{Index, NodeId};
 /// The upper bound for a quiescence period, which limits what a leader can request.
 const MAX_QUIESCENCE_TICKS: u32 = 1 << 20;
 
-/// The election timeout that expires at the next tick. It is the failover delay of the voter that is first in the order.
+/// The election timeout that expires at the next tick. It is the delay of the first voter in the failover order.
 const NEXT_TICK: u32 = 1;
 
 /// The state of a replica's quiescence.
@@ -96,9 +83,9 @@ impl Group {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Records skipped ticks. `left` is the remainder of the quiescence period that [`Self::rest`] has returned.
+    /// Records the ticks that the caller has skipped. `left` is the result of [`Self::rest`] minus those ticks.
     ///
-    /// A leader advances its tick count. The skipped ticks do not count as silence of a peer that was present when they began.
+    /// A leader advances its tick count. For a reachable peer, the skipped ticks do not count as time without a response.
     pub fn go_on_resting(&mut self, left: u32) {
         let skipped = self.quiescence.remaining_ticks.saturating_sub(left);
         self.quiescence.remaining_ticks -= skipped;
@@ -122,11 +109,11 @@ impl Group {
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
         !self.writes.pending.is_empty()
-            || self.election.promise_elapsed < self.limits.election_ticks // promised not to vote
+            || self.election.promise_elapsed < self.limits.election_ticks // a read lease may still forbid a vote
             || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
             || self.must_announce_format() // the group has not recorded this node's command format
-            || self.uncounted_in().is_some() // the group has recorded another disk for this node
-            || self.history.needs_ticks()
+            || self.uncounted_in().is_some() // the group has recorded another data directory for this node
+            || self.history.needs_ticks() // a comparison of this log with a peer's is in progress
             || self.log.applying() < self.log.commit()
     }
 
@@ -151,12 +138,16 @@ impl Group {
         if !stays_quiesced {
             let leader = self
                 .leader
-                .filter(|&leader| !needs_no_wake_up(leader, input));
+                .filter(|&leader| !makes_wake_up_needless(leader, input));
             self.wake(leader);
         }
     }
 
-    /// Ends the quiescence. A replica that was quiesced also sends a `WakeUp` to `leader_to_wake`.
+    /// Ends the quiescence. A replica that was quiesced also sends a `WakeUp` to `leader_to_wake`. Otherwise:
+    ///
+    /// 1. A removed member returns, does not know the leader, and asks the followers for their votes.
+    /// 2. The followers wake and refuse, and their election timers run again.
+    /// 3. They get no heartbeats, and replace a healthy leader.
     pub(in crate::raft) fn wake(&mut self, leader_to_wake: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
@@ -169,13 +160,15 @@ impl Group {
         }
     }
 
-    /// Whether this leader considers the node absent.
+    /// Whether this leader has lost contact with the node, and the node has not connected again.
     pub(crate) fn is_peer_disconnected(&self, node: NodeId) -> bool {
         self.progress()
             .any(|(id, peer)| id == node && peer.is_disconnected())
     }
 
-    /// Wakes the leader when the node of an absent peer connects. It sends heartbeats until that peer responds.
+    /// Wakes the leader when a disconnected peer's node connects. The leader sends heartbeats until that peer responds.
+    ///
+    /// A wiped voter may know no current member, so it could not wake the leader with a pre-vote.
     pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -248,7 +241,8 @@ impl Group {
         true
     }
 
-    /// Whether this leader has no pending work, a quorum is up to date, and each other peer is an absent voter with data.
+    /// Whether this leader may quiesce. It must have no pending work, and a quorum must be up to date. Each remaining peer must be
+    /// a disconnected voter that may lead.
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -268,13 +262,13 @@ impl Group {
         if !has_no_pending_work || !keeps_leadership {
             return false;
         }
-        // The peer must also have responded to (echoed) a heartbeat from after the group's last activity.
+        // The peer must also be reachable, and have responded to a heartbeat that was sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
             peer.is_caught_up(last)
                 && leader.reads.has_echo_after_activity(id)
                 && !peer.is_cut_off()
         };
-        // An absent voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
+        // A disconnected voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
         // leader first sends it heartbeats for an election timeout.
         let is_idle = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let is_disconnected = |id, peer: &Progress| {
@@ -301,6 +295,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
+        // The follower commits only as far as its log is known to match the leader's.
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         // The follower quiesces only if it has its state and the whole committed log.
@@ -321,7 +316,7 @@ impl Group {
 
 /// Whether the input makes a `WakeUp` to the leader needless. A `PeerDown` does, and so does any message from that leader except a
 /// `WakeUp`.
-fn needs_no_wake_up(leader: NodeId, input: &Input) -> bool {
+fn makes_wake_up_needless(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
         Input::PeerDown(_) => true,
@@ -368,7 +363,7 @@ impl Group {
         if is_asked_to_vote {
             self.election.timeout += 1; // A campaign within this tick would split the votes.
         } else if self.election.timeout == NEXT_TICK {
-            // This replica is first in the order, so it campaigns now.
+            // This replica is first in the failover order, so it campaigns now.
             self.on_election_timeout();
             self.election.timeout = NEXT_TICK; // A retry, because the other nodes may not regard the leader as silent yet.
         } else {
@@ -376,7 +371,7 @@ impl Group {
         }
     }
 
-    /// Wakes the other voters with data. One of them must campaign first, and may still be quiesced.
+    /// Wakes the other voters that may lead. One of them is first in the failover order, and may still be quiesced.
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {

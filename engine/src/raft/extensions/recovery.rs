@@ -4,24 +4,20 @@
 //! that return with their old data may form a second group. A recovery therefore runs only at an operator's request, on the
 //! survivor with the most complete log:
 //!
-//! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]), and needs the votes of all survivors.
-//!    No survivor then has a more complete log, or helps to commit in an earlier term. A pre-vote comes first, so that a recovery
-//!    that cannot succeed changes no term.
-//! 2. The replica leads without a quorum. An entry is committed when all survivors have it. Any survivor that leads later therefore
-//!    has it too. The replica sends only to survivors, accepts no proposals, and can confirm no reads.
+//! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]). It needs the votes of all survivors,
+//!    which proves that none has a more complete log. A pre-vote comes first, so a recovery that cannot succeed changes no term.
+//! 2. The replica leads without a quorum, and commits an entry when all survivors have it. It sends only to survivors, accepts no
+//!    proposals, and can confirm no reads.
 //! 3. It removes the lost members one at a time, with ordinary configuration changes. Each survivor thus reaches the same
 //!    membership through the log, and a lagging one catches up as usual.
 //! 4. The normal rules apply again as soon as the survivors are a quorum. That quorum commits the remaining removals.
 //!
-//! The chosen log contains every entry that a survivor has committed, because it is at least as up to date as that survivor's log
-//! (Raft §5.4.1). If the chosen log ends in a later term than such an entry, the leader of that term had the entry (§5.4.3). If it
-//! ends in the entry's own term, it extends at least to the entry's index (§5.3).
+//! The recovery keeps every entry that a survivor knows to be committed. The leader's log is at least as up to date as each
+//! survivor's log, so it has those entries by Raft's usual argument (Raft §5.4.1, §5.4.3).
 //!
-//! The operator first gets a recovery plan, and confirms it with a code. The code is a checksum of the lost members and of each
-//! survivor's last entry and membership index. The chosen replica refuses if its own values ([`Seen`]) have changed since.
-//!
-//! The replica also refuses if every voter is a survivor, or if the other survivors can elect a leader without it, because no
-//! recovery is needed then. It abandons the recovery when a survivor refuses its vote, or does not respond.
+//! The operator first inspects the survivors, and then confirms the recovery. The replica refuses if its log or membership has
+//! changed in between ([`Seen`]), or if no recovery is needed. It abandons the recovery when a survivor refuses its vote, or does
+//! not respond.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +46,7 @@ pub(in crate::raft) fn recovery_count(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
-/// The state of a replica on which an operator has based the decision for a quorum recovery.
+/// The state of a replica as the operator has seen it when deciding on a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// The [index](crate::raft::membership::Membership::index) of the replica's applied membership.
@@ -121,8 +117,9 @@ impl Group {
             return Err(RecoveryRefusal::NotASurvivor);
         }
         // Survivors that can elect a leader need no recovery, and their leader could overwrite the entries that a recovery commits.
-        // The other survivors may be electing one right now, without this node's knowledge. The case also arises when a crash
-        // interrupts a recovery just before its end.
+        // The other survivors may be electing one right now, without this node's knowledge. They can also be a quorum because a
+        // crash has interrupted an earlier recovery just before its end.
+        //
         // `halves` are the two voter sets of a joint configuration.
         let halves = self.configuration.halves();
         let is_other = |id: NodeId| id != self.node && survivors.contains(&id);
@@ -136,7 +133,7 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // A replica is "uncounted" if the membership records another data directory for its node.
+        // A node with another data directory (incarnation) than the recorded one has lost the group's state too.
         if self.is_joining() || self.cannot_apply() || self.is_uncounted() {
             return Err(RecoveryRefusal::NoState);
         }
@@ -163,13 +160,14 @@ impl Group {
             tracing::error!(group = %self.id, %reason, "no recovery");
             return;
         }
-        tracing::warn!(group = %self.id, ?survivors, "goes on without its quorum: an operator says so");
+        tracing::warn!(group = %self.id, ?survivors, "starting the quorum recovery that an operator has requested");
         let mut candidate = Candidate::for_recovery(survivors);
-        candidate.is_own_vote_queued = true; // A pre-vote needs no write.
+        candidate.is_own_vote_queued = true; // The own pre-vote is counted below, and waits for no disk write.
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
         self.request_survivor_votes();
-        self.count_survivor_vote(self.node, true);
+        let granted = true;
+        self.count_survivor_vote(self.node, granted);
     }
 
     /// Returns the term in which this replica would lead a recovery.
@@ -185,7 +183,7 @@ impl Group {
     /// 1. A recovery fails, and its replica keeps the high term.
     /// 2. A second recovery excludes that replica.
     /// 3. The replica returns, and other excluded members elect it.
-    /// 4. The terms of both sides show one recovery. Neither side takes precedence, and both stop.
+    /// 4. The terms of both groups show one recovery each (`recovery_count`). Neither takes precedence, and both stop serving.
     pub(in crate::raft) fn intercept_in_recovery_pre_vote(
         &mut self,
         from: NodeId,
@@ -226,7 +224,8 @@ impl Group {
     /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A granted vote resets the
     /// survivor's election timer, so the request is repeated to those that have already voted too.
     fn request_survivor_votes(&mut self) {
-        let request = self.vote_request(true);
+        let is_transfer = true;
+        let request = self.vote_request(is_transfer);
         let (term, rpc) = match self.role {
             Role::PreCandidate(_) => (self.recovery_term(), Rpc::PreVote(request)),
             _ => (self.term(), Rpc::RequestVote(request)),
@@ -261,7 +260,7 @@ impl Group {
 
     /// Counts a survivor's vote. Any refusal ends the recovery.
     ///
-    /// A witness's refusal counts too. It stores no data, but it may have committed an entry that this replica would replace.
+    /// A witness's refusal counts too. A witness stores no data, but it may know a committed entry that this replica would replace.
     pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
@@ -308,7 +307,7 @@ impl Group {
 
     /// Whether this replica's recovery excludes that node. The replica ignores the messages of such a node. Otherwise:
     ///
-    /// 1. A refusal reveals the new term to members that were considered lost.
+    /// 1. The replica's rejection of a message reveals the new term to members that were considered lost.
     /// 2. These members elect a leader in a higher term.
     /// 3. That leader deposes the survivors' leader.
     pub(in crate::raft) fn own_recovery_excludes(&self, node: NodeId) -> bool {
@@ -323,15 +322,16 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // A leader announces a random mark for its term, by which peers detect diverged histories (see `history.rs`). The mark
-        // is created after the excluded peers are removed, because they would mistake it for such a conflict.
+        // Each leader sends its peers a random number for its term, by which they detect diverged logs (`history.rs`). The lost
+        // members must not receive it, because they would take the recovery for such a divergence. They were dropped above.
         self.create_term_mark();
     }
 
     /// Whether this recovery's leader waits for a former leader's read lease to end. It neither commits nor transfers meanwhile.
     ///
-    /// In a normal election, the voters refuse to vote during a lease, but a recovery overrides that. The lost members renew no
-    /// lease, so the last one ends within an election timeout. The first tick does not count, because it may come at once.
+    /// In a normal election, the voters refuse to vote during a lease, but a recovery overrides that. The lost members have no
+    /// quorum to renew a lease, so the last one ends within an election timeout. The leader waits for one more tick, because its
+    /// first tick may come immediately.
     pub(in crate::raft) fn awaits_lease_end(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -344,7 +344,7 @@ impl Group {
 
     /// Returns the last index that the survivors may commit without a quorum, or `None` if they are a quorum already.
     ///
-    /// The limit is the change that makes them a quorum. Later entries need a normal quorum. Otherwise:
+    /// The limit is the index of the change that makes them a quorum. Later entries need a normal quorum. Otherwise:
     ///
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
@@ -383,7 +383,7 @@ impl Group {
             self.try_append_conf_change(&change);
             return;
         }
-        tracing::warn!(group = %self.id, membership = ?self.membership, "has recovered");
+        tracing::warn!(group = %self.id, membership = ?self.membership, "the quorum recovery is complete");
         if let Role::Leader(leader) = &mut self.role {
             leader.survivors = None;
             leader.schedule_for_all(crate::raft::progress::Wanted::Append);

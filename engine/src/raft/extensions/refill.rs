@@ -1,4 +1,4 @@
-//! A replica that cannot apply committed entries, and how it gets a usable state again (a **refill**).
+//! A replica that cannot apply committed entries, and how its state machine gets a usable state again.
 //!
 //! | Cause | Remedy |
 //! |---|---|
@@ -10,14 +10,14 @@
 //! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
 //! campaign, because it could not apply the entries that it would commit.
 //!
-//! The replica does campaign as a last resort, after the other members have had time to win. It then replicates its log, and
-//! transfers the leadership. Otherwise:
+//! The replica does campaign as a last resort, after the other members have had time to win. If it wins, it replicates its log and
+//! transfers the leadership. Without that campaign:
 //!
 //! 1. The replica has the longer log in a group of two.
 //! 2. It refuses to vote for the other member.
 //! 3. The group has no leader, so the replica never gets a snapshot.
 //!
-//! A leader that loses its state keeps leading until it can transfer the leadership. Otherwise:
+//! A leader that loses its state keeps leading until it can transfer the leadership. If it stepped down at once:
 //!
 //! 1. One of three members is down, and the leader has entries that the remaining follower lacks.
 //! 2. The leader steps down, and refuses to vote for the shorter log.
@@ -42,8 +42,8 @@ const READ_ATTEMPTS: u32 = 20;
 impl Group {
     /// Handles the loss of the state machine's state.
     ///
-    /// `from` is a local snapshot to restart from, where index 0 means an empty state. It is usable if the log has all later
-    /// entries. Without a usable snapshot, the replica waits for one from a peer.
+    /// `from` is a local snapshot to restart from. A snapshot at index 0 is the empty state. The snapshot is usable if all later
+    /// entries are in the log and readable, which holds from `state_floor` on. Otherwise the replica waits for a peer's snapshot.
     pub(in crate::raft) fn on_state_lost(&mut self, from: Option<Snapshot>) {
         self.log.await_state();
         let is_usable =
@@ -67,8 +67,8 @@ impl Group {
         }
     }
 
-    /// Handles a failed read of the entries from `first` on. A persistent I/O error counts as damage, but a resource shortage does
-    /// not.
+    /// Handles a failed read of the entries from `first` on. A persistent I/O error makes them unreadable, unless its cause is a
+    /// shortage of resources, such as file descriptors.
     pub(in crate::raft) fn on_read_error(&mut self, error: &LogError, first: Index) {
         let index = match error {
             LogError::Damaged { index, .. } => *index,
@@ -79,7 +79,7 @@ impl Group {
             LogError::Io(_) if self.failed_reads + 1 >= READ_ATTEMPTS => first,
             LogError::Io(_) => {
                 self.failed_reads += 1;
-                tracing::warn!(group = %self.id, %first, %error, "cannot read entries: tried again");
+                tracing::warn!(group = %self.id, %first, %error, "cannot read entries, will retry");
                 return;
             }
             LogError::Compacted { .. } | LogError::NotFound { .. } | LogError::Fenced(_) => {
@@ -96,7 +96,8 @@ impl Group {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
 
-    /// Whether an uncommitted change up to `last` makes this replica the only voter with data, although it lacks the state.
+    /// Whether the entries up to `last` include an uncommitted change that would leave no voter with the state machine's state.
+    /// This replica would then be the only voter that may lead, and it lacks that state.
     ///
     /// The replica acknowledges no such change. Otherwise:
     ///
@@ -123,8 +124,8 @@ impl Group {
             .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
     }
 
-    /// Whether this replica may campaign without a usable state: no other member has won in time, and all its unapplied entries
-    /// are readable.
+    /// Whether this replica may campaign without a usable state. No other member has won in time, and the log is readable: the last
+    /// unreadable entry (`unreadable`) was already passed to the state machine (`applying`).
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -132,7 +133,7 @@ impl Group {
 
     /// Returns the committed configuration changes that the Raft core has not applied yet.
     ///
-    /// After a restart, the log must be scanned for such changes. The result is empty until then (`has_unknown_kinds`).
+    /// After a restart, `has_unknown_kinds` is true until the log has been scanned for such changes. The result is empty meanwhile.
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
         if self.log.has_unknown_kinds() {
             return Vec::new(); // A skipped change would never be applied.
@@ -154,8 +155,8 @@ impl Group {
             return;
         }
         if leader.survivors.is_some() {
-            // This leader is shrinking the group to its surviving members (a quorum recovery), and must apply those changes itself.
-            // It steps down unless it is already restoring a snapshot.
+            // An operator has made this leader shrink a group that has lost its quorum (`recovery.rs`). The leader must apply those
+            // changes itself, so it cannot transfer. It steps down unless it is already restoring a snapshot.
             if self.log.is_state_missing() || self.log.is_halted() {
                 self.become_follower(self.hard_state.term, None);
             }
@@ -170,6 +171,7 @@ impl Group {
         });
         let has_readable_log = self.log.applying() >= self.log.unreadable();
         match best_transferee {
+            // The transferee must already have the unreadable entries, because this leader cannot send them.
             Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
                 self.on_transfer(best_transferee);
             }

@@ -10,13 +10,13 @@
 //! 2. Node 1 deletes its replica. Node 2 does not know that the entry is committed.
 //! 3. Node 2 campaigns in {1, 2}, and never gets the vote of node 1.
 //!
-//! The replica may be deleted when a quorum of the members of the newest reported configuration has sent a notice with it. These
+//! The replica may be deleted when a quorum of the remaining members has sent notices with the same, newest configuration. These
 //! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
 //! data is lost.
 //!
-//! A notice may come from a peer that has missed the replica's rejoin. Each notice therefore includes its sender's applied index,
-//! and the replica ignores a sender that has not applied the last configuration change in the replica's own log. That check
-//! suffices, because a replica acknowledges the entries of a configuration only after the change that created it.
+//! A notice may be outdated, because its sender has missed that the replica has joined again. Each notice therefore includes its
+//! sender's applied index. The replica ignores a sender that has not applied the last configuration change in the replica's own
+//! log. That check suffices, because a replica must have the change that added it before it acknowledges any later entry.
 //!
 //! # Voters that lack the commit index
 //!
@@ -29,14 +29,15 @@
 //! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
 //! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
 //!
-//! # Replicas that have lost data
+//! # Other uses of removal notices
 //!
-//! Three kinds of replica also learn from removal notices that the group continues without them:
+//! A removal notice also tells a replica that the group continues without it in these cases:
 //!
-//! - A [quarantined](super::quarantine) replica (`is_lost`) may have lost votes or entries, so it leaves and joins again.
-//! - An **uncounted** replica runs on a new data directory, while the group has recorded the id of an earlier one. That id is the
-//!   node's [incarnation](super::incarnation).
-//! - A [quorum recovery](super::recovery) may exclude a replica. An operator then forces a minority of the group to continue alone.
+//! - The replica is [quarantined](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
+//!   `Group::is_lost` reports this state.
+//! - The node's disk was wiped. Each data directory has a random id, its [incarnation](super::incarnation), and the group has
+//!   recorded the id of the earlier directory.
+//! - An operator has forced a minority of the group to continue alone, which is a [quorum recovery](super::recovery).
 
 use super::lineage::HistorySummary;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,12 +52,12 @@ use crate::types::{Index, NodeId, Term};
 /// Election timeouts without a leader after which a member asks whether it was removed.
 const MEMBERSHIP_REQUEST_TIMEOUTS: u32 = 3;
 
-/// Whether a reporting member has all entries that this replica knows to be committed.
+/// Whether the peer that has sent a report has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) enum Coverage {
-    /// The summary of the member's log, which its notice includes, shows that it has them.
+    /// The summary of the peer's log, which the report includes, shows that it has them.
     Proven,
-    /// The member may lack some of them.
+    /// The peer may lack some of them.
     Unknown,
 }
 
@@ -114,7 +115,7 @@ impl Group {
         // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
         // commit index, and be the only possible leader.
         let is_exempt = self.is_lost() || (self.is_joining() && self.wants_to_join());
-        // `tick_incarnation_check` is true when a replica must ask whether the group has recorded its incarnation.
+        // `tick_incarnation_check` is true when it is time to ask whether the group has recorded this node's incarnation.
         if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
             return;
         }
@@ -142,8 +143,8 @@ impl Group {
     /// Sends a removal notice to a non-member. A voter without a leader sends a member its commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // The sender may have failed, because a final `WakeUp` arrives as this request. The group must not suspend its
-            // heartbeats until the sender has responded to (echoed) another one.
+            // A failing peer's last `WakeUp` is handled here too. The sender must therefore respond to another heartbeat before an
+            // idle group may stop its heartbeats (`quiescence.rs`).
             leader.reads.clear_echo(from);
         }
         if !self.configuration.contains(from) {
@@ -153,8 +154,8 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and a summary of its log, once they are durable. `kind` wraps them in a message. A joining
-    /// replica sends nothing.
+    /// Sends this replica's membership and a summary of its log, once they are durable. `kind` is the message's `Rpc` variant. A
+    /// joining replica sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
@@ -170,35 +171,34 @@ impl Group {
         self.effects().learned.extend(addresses);
     }
 
-    /// Handles a peer's membership at its `applied` index. The report counts as a removal notice if it is current and lacks this
-    /// replica.
-    ///
-    /// `coverage` says whether the peer is known to have this replica's committed entries.
+    /// Handles a peer's report of its membership and its `applied` index. The report counts as a removal notice if it is current
+    /// and its membership lacks this replica.
     pub(in crate::raft) fn on_membership_report(
         &mut self,
         from: NodeId,
         term: Term,
         membership: &Membership,
         applied: Index,
-        coverage: Coverage,
+        peer_log: Coverage,
     ) {
         let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
         // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
         if !is_known && !self.shows_bootstrap_before_wipe(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
-        // A wiped replica has no data to lose, and its term may come from a quorum recovery that has failed.
+        // A report from before a quorum recovery is ignored, except by a wiped replica. That has no data to lose, and its own term
+        // may come from a recovery that has failed.
         let is_wiped = self.log.last() == Index::ZERO
             && membership.has_other_incarnation(self.node, self.incarnation);
         if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            // A new witness must get a confirmed commit index (its barrier) from the leader, which may be any of these members.
+            // A new witness needs a confirmed commit index (its barrier) from the leader, which may be any of these members.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
-        // A member ignores a report with its own membership index, because that membership includes it.
+        // A member also ignores a report of the membership that it has itself applied, because that membership includes it.
         let is_outdated = if self.is_non_member() || self.is_uncounted() {
             membership.index < self.membership.index
         } else {
@@ -209,7 +209,7 @@ impl Group {
         let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
         let lacks_this_replica =
             is_valid && (is_other_incarnation || !configuration.contains(self.node));
-        // The caller has asked to join, but the group still has an earlier incarnation of this node. The new replica has no data.
+        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
         let replaces_old_incarnation =
             is_other_incarnation && self.is_joining() && !self.is_uncounted();
         let is_joining_again = self.wants_to_join() && !self.is_lost() && !replaces_old_incarnation;
@@ -225,8 +225,8 @@ impl Group {
         {
             return;
         }
-        // The sender must have applied the last configuration change in this log. After a restart, that change is known only once
-        // the log has been scanned (`has_unknown_kinds`).
+        // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
+        // log has been scanned, and `has_unknown_kinds` is true meanwhile.
         let is_readable = self.log.unreadable() <= self.log.applied();
         let needs_log_scan = is_readable && self.log.has_unknown_kinds();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
@@ -243,12 +243,12 @@ impl Group {
         if removal_notices.reported.is_empty() || membership.index > removal_notices.newest.index {
             *removal_notices = RemovalNotices {
                 newest: membership.clone(),
-                reported: BTreeMap::from([(from, coverage)]),
+                reported: BTreeMap::from([(from, peer_log)]),
                 term,
                 ..RemovalNotices::default()
             };
         } else if membership.index == removal_notices.newest.index {
-            removal_notices.reported.insert(from, coverage);
+            removal_notices.reported.insert(from, peer_log);
             removal_notices.term = removal_notices.term.max(term);
         }
         self.maybe_finish_removal();
@@ -258,37 +258,38 @@ impl Group {
     ///
     /// The senders of the notices may then lack some of its entries.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
-        let differs = |reported: &RemovalNotices| {
-            recovery_count(reported.term) != recovery_count(self.log.last_term())
+        let differs = |notices: &RemovalNotices| {
+            recovery_count(notices.term) != recovery_count(self.log.last_term())
         };
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|reported| reported.has_reports());
+            .filter(|notices| notices.has_reports());
         !self.is_joining() && !self.is_lost() && removal_notices.is_some_and(differs)
     }
 
-    /// Whether the quorum that continues without this replica may lack some of its data. The node then exports that data before it
-    /// deletes the replica.
+    /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
+    /// file before it deletes the replica.
     ///
-    /// An ordinary removal loses no data, but a quorum recovery always may. A quarantined or uncounted replica leaves on its own
-    /// initiative, so it needs a quorum with [`Coverage::Proven`].
+    /// An ordinary removal loses no data, but a quorum recovery always may. A quarantined or wiped replica leaves on its own
+    /// initiative, so a quorum must have proved that it has the replica's committed entries.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
-        let Some(reported) = self.lifecycle.removal_notices() else {
+        let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
-            // Only a quarantined replica has data to lose here, because its state machine still has the state.
+            // The log is empty or the stored term was lost. Only a quarantined replica may still have data, in its state machine.
             return self.is_lost()
                 && self.term() > Term::ZERO
-                && recovery_count(reported.term) != recovery_count(self.term());
+                && recovery_count(notices.term) != recovery_count(self.term());
         }
         let leaves_on_own_initiative = self.is_lost() || self.uncounted_in().is_some();
-        recovery_count(reported.term) != recovery_count(self.log.last_term())
-            || (leaves_on_own_initiative && !reported.has_quorum_of(|it| it == Coverage::Proven))
+        recovery_count(notices.term) != recovery_count(self.log.last_term())
+            || (leaves_on_own_initiative && !notices.has_quorum_of(|it| it == Coverage::Proven))
     }
 
-    /// Requests the replica's deletion once a quorum has reported the removal. An uncounted replica only steps down here.
+    /// Requests the replica's deletion once a quorum has reported the removal. A replica with another incarnation than the recorded
+    /// one only steps down here, because its node deletes it when it rejoins.
     fn maybe_finish_removal(&mut self) {
         if self.uncounted_in().is_some() {
             return self.on_uncounted();
@@ -301,6 +302,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             self.become_follower(self.hard_state.term, None);
         }
+        // Setting `left` makes the node delete this replica.
         self.effects().left = Some(Box::new(newest));
     }
 }
@@ -324,7 +326,8 @@ impl Group {
         is_leaderless && self.configuration.votes(self.node)
     }
 
-    /// Adopts a voter's commit index, if this log has the same entry there and may hold an unapplied configuration change.
+    /// Adopts a voter's commit index, if this log has the same entry there and may hold an unapplied configuration change. A group
+    /// without a leader thus learns that the change is committed.
     pub(in crate::raft) fn adopt_peer_commit(&mut self, from: NodeId, summary: &HistorySummary) {
         let (index, term) = summary.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();

@@ -3,11 +3,13 @@
 //! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
 //!
 //! A leader of three voters needs only one follower for a quorum. That is the **needed** follower, and the other one is **spare**.
-//! If a client of one follower waits for an entry or a commit index, that follower is the needed one. Otherwise it is the one that
-//! was faster most recently. The two swap roles if the spare follower responds first despite its delay.
+//! Only messages to the spare follower are delayed.
 //!
-//! A follower with a waiting client stays the needed one even if it is slow. If it stalls, it delays up to five writes. It then
-//! lacks more than `MAX_LAG_ENTRIES` committed entries, and the leader stops delaying messages.
+//! The needed follower is normally the one that was faster most recently. The two swap roles if the spare follower responds first
+//! despite its delay.
+//!
+//! A follower is also the needed one while a client of its node waits for an entry or a commit index, even if it is slow. If it
+//! stalls, up to five writes are delayed. It then lacks more than `MAX_LAG_ENTRIES` committed entries, and the delays stop.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
@@ -19,7 +21,7 @@ use crate::types::NodeId;
 
 /// One in this many entries is sent to both followers at once, to find the faster one.
 const COMPARISON_INTERVAL_ENTRIES: u64 = 32;
-/// The maximum number of committed entries that the needed follower may lack. No follower is spare beyond that.
+/// The maximum number of committed entries that the needed follower may lack. If it lacks more, no message is delayed.
 const MAX_LAG_ENTRIES: u64 = 4;
 
 impl Group {
@@ -45,7 +47,7 @@ impl Group {
         let (Some(one), Some(other), None) = (voters.next(), voters.next(), voters.next()) else {
             return None;
         };
-        // Each arm yields the needed follower and then the spare one.
+        // Each arm yields the needed follower and then the spare one. `None` means that neither follower is delayed.
         let ((_, needed), (id, spare)) =
             match (one.1.has_waiting_client(), other.1.has_waiting_client()) {
                 (true, true) => return None,
@@ -73,7 +75,7 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // A heartbeat is delayed only while it serves to confirm reads. The needed follower's response is enough for that.
+            // A heartbeat is delayed only while reads wait for its confirmation. The needed follower's response is enough for that.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }
