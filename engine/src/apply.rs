@@ -78,7 +78,7 @@ impl<P> Default for Place<P> {
 /// The state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
 pub struct Applier<M, P> {
     machine: Arc<M>,
-    group_states: FxHashMap<GroupId, Place<P>>,
+    apply_states: FxHashMap<GroupId, Place<P>>,
     /// The groups whose state has failed. Their entries are dropped until that state is replaced.
     halted: BTreeSet<GroupId>,
     /// The entries that [`Self::try_run`] did not apply. The next round applies them first.
@@ -90,7 +90,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     pub fn new(machine: Arc<M>) -> Self {
         Self {
             machine,
-            group_states: FxHashMap::default(),
+            apply_states: FxHashMap::default(),
             halted: BTreeSet::new(),
             deferred: Vec::new(),
         }
@@ -153,22 +153,22 @@ impl<M: StateMachine, P> Applier<M, P> {
                         round.completions.push(unknown);
                         continue;
                     }
-                    let group_state = self.group_states.entry(group).or_default();
-                    group_state.add_waiter((index, term, waiter), &mut round.completions);
+                    let apply_state = self.apply_states.entry(group).or_default();
+                    apply_state.add_waiter((index, term, waiter), &mut round.completions);
                 }
                 // `Detach` and `Attach` carry a group's apply state from one shard to another.
                 ApplyTask::Detach(group) => {
                     self.apply(&mut entries, &mut round)?;
-                    let group_state = self.group_states.remove(&group).unwrap_or_default();
-                    round.detached.push((group, group_state));
+                    let apply_state = self.apply_states.remove(&group).unwrap_or_default();
+                    round.detached.push((group, apply_state));
                 }
-                ApplyTask::Attach(group, group_state) => {
-                    self.group_states.insert(group, group_state);
+                ApplyTask::Attach(group, apply_state) => {
+                    self.apply_states.insert(group, apply_state);
                 }
                 // The shard has stopped, so no waiting proposal will get an output.
                 ApplyTask::GiveUp => {
-                    for group_state in self.group_states.values_mut() {
-                        group_state.abandon(&mut round.completions);
+                    for apply_state in self.apply_states.values_mut() {
+                        apply_state.abandon(&mut round.completions);
                     }
                 }
                 ApplyTask::Apply(group, blocks) => {
@@ -179,9 +179,9 @@ impl<M: StateMachine, P> Applier<M, P> {
                 // Damage was found in the group's state.
                 ApplyTask::Stop(group, error) => {
                     self.apply(&mut entries, &mut round)?;
-                    let group_state = self.group_states.get(&group);
+                    let apply_state = self.apply_states.get(&group);
                     let applied =
-                        group_state.map_or(Index::ZERO, |group_state| group_state.applied.0);
+                        apply_state.map_or(Index::ZERO, |apply_state| apply_state.applied.0);
                     self.halt(group, applied, error, &mut round);
                 }
                 ApplyTask::Resume(group) => {
@@ -191,8 +191,8 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Remove(group) => {
                     self.apply(&mut entries, &mut round)?;
                     self.halted.remove(&group);
-                    if let Some(mut group_state) = self.group_states.remove(&group) {
-                        group_state.abandon(&mut round.completions);
+                    if let Some(mut apply_state) = self.apply_states.remove(&group) {
+                        apply_state.abandon(&mut round.completions);
                     }
                     round.snapshots.push(SnapshotTask::Remove(group));
                 }
@@ -210,8 +210,8 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Restore(group, snapshot) => {
                     self.apply(&mut entries, &mut round)?;
                     self.halted.remove(&group);
-                    let group_state = self.group_states.entry(group).or_default();
-                    group_state.skip_to((snapshot.index, snapshot.term), &mut round.completions);
+                    let apply_state = self.apply_states.entry(group).or_default();
+                    apply_state.skip_to((snapshot.index, snapshot.term), &mut round.completions);
                     let task = SnapshotTask::Restore(group, snapshot);
                     round.snapshots.push(task);
                 }
@@ -252,12 +252,12 @@ impl<M: StateMachine, P> Applier<M, P> {
             let Some(&(group, _)) = group_entries.first() else {
                 continue;
             };
-            let group_state = self.group_states.entry(group).or_default();
+            let apply_state = self.apply_states.entry(group).or_default();
             let (entry_count_before, mut failure) = (round.entries, None);
             for ((_, entry), output) in group_entries.iter().zip(outputs.by_ref()) {
                 match output {
                     Ok(output) if failure.is_none() && !self.halted.contains(&group) => {
-                        group_state.complete(entry, output, &mut round.completions);
+                        apply_state.complete(entry, output, &mut round.completions);
                         round.entries += 1;
                     }
                     Ok(_) => panic!("group {group}: an entry was applied behind one that failed"),
@@ -266,10 +266,10 @@ impl<M: StateMachine, P> Applier<M, P> {
                     }
                 }
             }
-            if group_state.waiting.is_empty() {
-                group_state.waiting.clear(); // frees the memory of an idle group
+            if apply_state.waiting.is_empty() {
+                apply_state.waiting.clear(); // frees the memory of an idle group
             }
-            let (applied, _) = group_state.applied;
+            let (applied, _) = apply_state.applied;
             // A report for the same group at the end of the list is updated instead of repeated.
             match round
                 .marks
@@ -296,8 +296,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         round: &mut Applied<P, O>,
     ) {
         if self.halted.insert(group) {
-            if let Some(group_state) = self.group_states.get_mut(&group) {
-                group_state.abandon(&mut round.completions);
+            if let Some(apply_state) = self.apply_states.get_mut(&group) {
+                apply_state.abandon(&mut round.completions);
             }
             round.halted.push((group, index, error));
         }
@@ -349,7 +349,11 @@ impl<P> Place<P> {
     /// outcome, because their entries are never applied here.
     fn skip_to<O>(&mut self, end: (Index, Term), completions: &mut Vec<Completion<P, O>>) {
         self.applied = end;
-        while self.waiting.front().is_some_and(|(index, ..)| *index <= end.0) {
+        while self
+            .waiting
+            .front()
+            .is_some_and(|(index, ..)| *index <= end.0)
+        {
             let covered = self.waiting.pop_front().into_iter();
             completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
         }
@@ -374,7 +378,11 @@ impl<P> Place<P> {
         } else if term < last_term {
             completions.push((waiter, Err(ProposeError::Replaced)));
         } else {
-            while self.waiting.back().is_some_and(|(waiting_index, ..)| *waiting_index >= index) {
+            while self
+                .waiting
+                .back()
+                .is_some_and(|(waiting_index, ..)| *waiting_index >= index)
+            {
                 completions.extend(
                     self.waiting
                         .pop_back()
@@ -389,7 +397,11 @@ impl<P> Place<P> {
     fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
         let (_, last_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
         let mut output = Some(output);
-        while self.waiting.front().is_some_and(|(index, ..)| *index <= entry.index) {
+        while self
+            .waiting
+            .front()
+            .is_some_and(|(index, ..)| *index <= entry.index)
+        {
             let Some((index, term, waiter)) = self.waiting.pop_front() else {
                 break;
             };
@@ -417,7 +429,8 @@ impl<P> Place<P> {
                 .partition(|(_, term, _)| *term < last_term);
             self.waiting = current;
             let replaced = stale.into_iter();
-            completions.extend(replaced.map(|(_, _, waiter)| (waiter, Err(ProposeError::Replaced))));
+            completions
+                .extend(replaced.map(|(_, _, waiter)| (waiter, Err(ProposeError::Replaced))));
         }
     }
 }

@@ -83,10 +83,10 @@ impl Description {
 
     /// Returns the bytes that the log stores: a version byte, a byte for the standing and the witness flag, and the membership.
     pub fn encode(&self) -> Bytes {
-        self.encode_rejoining(None)
+        self.encode_with_rejoin(None)
     }
 
-    /// Returns the role and address that [`Self::encode_rejoining`] has stored in these bytes, if any.
+    /// Returns the role and address that [`Self::encode_with_rejoin`] has stored in these bytes, if any.
     pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
         let [_, _, membership @ ..] = bytes else {
             return None;
@@ -96,7 +96,7 @@ impl Description {
 
     /// Encodes like [`Self::encode`]. A replica that rejoins its group automatically also stores its role and address, `rejoin_as`.
     /// They go into a `Note`, which is an optional field of the encoded membership that earlier releases skip.
-    pub(crate) fn encode_rejoining(&self, rejoin_as: Option<&Member>) -> Bytes {
+    pub(crate) fn encode_with_rejoin(&self, rejoin_as: Option<&Member>) -> Bytes {
         let membership_bytes = self.membership.encode();
         let with_rejoin_note =
             rejoin_as.and_then(|member| Note::Rejoin.add(&membership_bytes, member.clone()));

@@ -85,8 +85,8 @@ enum TickTask {
     Discard(GroupId),
     /// Deletes a replica whose data has been exported. See [`Host::discard_exported`].
     DiscardExported(GroupId),
-    /// Stops a replica before its export. See [`Host::cast_out`].
-    CastOut(GroupId),
+    /// Stops a replica before its export. See [`Host::stop_replica_for_export`].
+    StopForExport(GroupId),
     /// A connection to this peer was established.
     PeerUp(NodeId),
     /// Makes these groups behave as on a full disk. See [`Host::decline_entries`].
@@ -245,7 +245,12 @@ impl<M: StateMachine> Host<M> {
             machine: &inner.parts.machine,
             snapshots: &*inner.parts.snapshots,
         };
-        let mut shards = start.new_shards(seed, lost_data_policy, &inner.peer_budget, &inner.supervision);
+        let mut shards = start.new_shards(
+            seed,
+            lost_data_policy,
+            &inner.peer_budget,
+            &inner.supervision,
+        );
         start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
         let observer = Arc::new(Observer(Arc::downgrade(&inner)));
         inner.parts.log.set_observer(observer.clone());
@@ -373,10 +378,10 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::DiscardExported(group));
     }
 
-    /// Stops a replica that is about to be exported and discarded. See [`Shard::cast_out`].
+    /// Stops a replica that is about to be exported and discarded. See [`Shard::stop_replica_for_export`].
     #[doc(hidden)]
-    pub fn cast_out(&self, group: GroupId) {
-        self.add_tick_task(group, TickTask::CastOut(group));
+    pub fn stop_replica_for_export(&self, group: GroupId) {
+        self.add_tick_task(group, TickTask::StopForExport(group));
     }
 
     fn add_tick_task(&self, group: GroupId, task: TickTask) {
@@ -497,7 +502,9 @@ impl<M: StateMachine> Inner<M> {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.fence(&error);
             // Only the messages that wake idle peers are still sent. They depend on no durable state.
-            effects.send.retain(|envelope| envelope.message.is_wake_up_call());
+            effects
+                .send
+                .retain(|envelope| envelope.message.is_wake_up_call());
             if !effects.send.is_empty() {
                 self.parts.transport.send(effects.send);
             }

@@ -21,6 +21,7 @@ mod effects;
 mod exports;
 mod fetches;
 mod joining;
+mod leader_balance;
 mod membership;
 mod moving;
 mod pacing;
@@ -41,7 +42,6 @@ mod run_queue;
 #[doc(hidden)]
 pub mod scenarios;
 mod snapshots;
-mod spread;
 mod status;
 mod supervision;
 mod transitions;
@@ -60,7 +60,7 @@ use self::moving::Moving;
 #[doc(hidden)]
 pub use self::peer_budget::{Backlog, PeerBudget};
 pub(crate) use self::rejoining::Uncounted;
-use self::removal::{OrphanSnapshots, Removing};
+use self::removal::{OrphanSnapshots, PendingRemoval};
 use self::replica::Replica;
 use self::replicas::Replicas;
 use self::run_queue::{RunQueue, Step};
@@ -141,7 +141,7 @@ pub struct Shard<P, R> {
     /// This turn's writes that remove groups from the log.
     removals: Vec<GroupWrite>,
     /// Replicas that are being deleted.
-    removing: BTreeMap<GroupId, Removing>,
+    removing: BTreeMap<GroupId, PendingRemoval>,
     /// Pending deletions of snapshots that arrived for groups without a replica here.
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
@@ -297,7 +297,7 @@ impl<P, R> Shard<P, R> {
 
     /// Returns the batch to write at shutdown, which holds the commit indexes that have not been written yet. The next startup can
     /// then apply every entry that this node has served, even without a quorum.
-    pub(crate) fn last_write(&mut self) -> Option<WriteBatch> {
+    pub(crate) fn write_at_shutdown(&mut self) -> Option<WriteBatch> {
         let writes = self.groups.iter_mut().filter_map(|(_, replica)| {
             Some(GroupWrite {
                 hard_state: Some(replica.raft.unwritten_commit()?),
@@ -399,7 +399,9 @@ impl<P, R> Shard<P, R> {
             ShardInput::GiveWay => self.turn.leadership_requests.is_suspended = true,
             ShardInput::LeadAgain => self.resume_leadership_requests(),
             ShardInput::Compact(group, index) => {
-                self.with_replica(group, |replica, turn| replica.compact_covered(turn, index));
+                self.with_replica(group, |replica, turn| {
+                    replica.compact_within_durable_state(turn, index)
+                });
             }
             ShardInput::Reclaimed(group, index) => self.with_replica(group, |_, turn| {
                 turn.emit_snapshot_event(group, index, SnapshotEvent::LogDbCompacted);
@@ -417,7 +419,7 @@ impl<P, R> Shard<P, R> {
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
         // Leaderships that this node took over from `node` may be offered to other nodes again, to balance the leaders.
-        turn.spread.lock().allow_offers_from(node);
+        turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
                 replica.fail_forwarded(turn, node);

@@ -250,7 +250,7 @@ impl Account {
 
     /// Whether the caller should delete its spare files, such as unused log segments. It should if free space is low, or if a
     /// claim was refused since its previous call. `refusals` holds the number of refusals at that call, and is updated.
-    pub fn wants_spares(&self, refusals: &mut u64) -> bool {
+    pub fn should_free_space(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;
         std::mem::replace(refusals, current_refusals) != current_refusals
             || !self.admits(Priority::Spare)

@@ -42,7 +42,7 @@ impl<M: StateMachine> Start<'_, M> {
             let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
                 .with_no_client_data_predicate(move |command| command_classifier.is_upkeep(command))
-                .with_uncounted(uncounted)
+                .with_uncounted_policy(uncounted)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(peer_budget))
         };
@@ -51,7 +51,7 @@ impl<M: StateMachine> Start<'_, M> {
             shard.supervise(Arc::clone(supervision));
         }
         // Leaders are balanced per node, so the shards share their counts of leaderships.
-        Shard::form_node(&mut shards);
+        Shard::share_leader_balance(&mut shards);
         shards
     }
 

@@ -443,8 +443,8 @@ impl Reserve {
 
     /// Deletes all spares but one if the account needs their space, and returns whether it does.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
-        // `wants_spares` returns true if free space is low, or if a request for space was refused since the last round.
-        let is_space_needed = self.account.wants_spares(&mut pool.refusals);
+        // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
+        let is_space_needed = self.account.should_free_space(&mut pool.refusals);
         while is_space_needed && let [_, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;
             pool.spares.pop();

@@ -92,7 +92,7 @@ impl<M: StateMachine> Inner<M> {
             match task {
                 // `Save` captures the state for a snapshot, which needs a snapshot thread that is waiting to write it. If there is
                 // none, the task is dropped. `Work::Begin` makes the next free snapshot thread request it again.
-                ApplyTask::Save(group, _) if !self.snapshot_queues.claim_view_request(*group) => {
+                ApplyTask::Save(group, _) if !self.snapshot_queues.reserve_waiting_thread(*group) => {
                     if !self.push_snapshot_work(Work::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
                     }

@@ -77,7 +77,7 @@ impl SnapshotQueues {
 
     /// Reserves the thread that is waiting for the group's view. Returns false if there is none, or if it is already reserved. The
     /// caller must then queue [`Work::Begin`] instead of taking a view.
-    pub fn claim_view_request(&self, group: GroupId) -> bool {
+    pub fn reserve_waiting_thread(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
             .as_mut()

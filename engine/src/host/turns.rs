@@ -146,7 +146,7 @@ impl<M: StateMachine> Inner<M> {
         // At shutdown, close the queue of the worker that applies entries, and store the latest commit indexes.
         self.appliers[shard_id].mailbox.close();
         let running = turns.running.lock().take();
-        if let Some(batch) = running.and_then(|mut running| running.shard.last_write())
+        if let Some(batch) = running.and_then(|mut running| running.shard.write_at_shutdown())
             && let Err(error) = self.parts.log.append(batch)
         {
             tracing::warn!(%error, "the log refused the last commit indexes");
@@ -161,7 +161,7 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 TickTask::Discard(group) => running.shard.discard(group),
                 TickTask::DiscardExported(group) => running.shard.discard_exported(group),
-                TickTask::CastOut(group) => running.shard.cast_out(group),
+                TickTask::StopForExport(group) => running.shard.stop_replica_for_export(group),
                 TickTask::PeerUp(node) => running.shard.on_peer_up(node),
                 TickTask::Decline(groups) => running.shard.decline_entries(groups),
             }

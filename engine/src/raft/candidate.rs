@@ -73,8 +73,8 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.is_uncounted() // the group knows this node with another data directory, so its disk was replaced or wiped
-            && !self.defers_to_rivals() // the peers' logs have diverged from this one, and theirs take precedence
+            && !self.group_has_other_incarnation() // the group knows this node with another data directory, so its disk was replaced or wiped
+            && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_change)
             && self.hard_state.term < Term(u64::MAX)
@@ -324,7 +324,9 @@ impl Group {
         let has_own_vote = candidate.votes.contains_key(&self.node);
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),
-            (VoteResult::Won, Role::PreCandidate(_)) => self.become_candidate(/* transfer */ false),
+            (VoteResult::Won, Role::PreCandidate(_)) => {
+                self.become_candidate(/* transfer */ false)
+            }
             (VoteResult::Won, _) if has_own_vote => self.become_leader(),
             (VoteResult::Won | VoteResult::Pending, _) => {} // counted again with the next vote
         }

@@ -27,17 +27,17 @@ impl Group {
         }
         if self.is_joining() {
             // A joining replica is new to the group. It has no log yet, and must start from a snapshot.
-            self.lifecycle.on_leader_commit(commit);
+            self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
         }
         if self.log.is_contradicted((prev_index, prev_term), blocks) {
-            self.on_contradiction(from); // the sender's log belongs to a diverged copy of the group
+            self.on_diverged_log(from); // the sender's log belongs to a diverged copy of the group
             return;
         }
         if prev_index < self.log.commit() {
             let last = self.log.commit(); // a stale append: committed entries always match (Raft §5.4)
-            self.accept_up_to(from, last);
+            self.acknowledge_up_to(from, last);
             return;
         }
         if self.log.term(prev_index) != Some(prev_term) {
@@ -62,11 +62,11 @@ impl Group {
         if has_changed && has_space && blocks.is_empty() && previous_match == self.matched {
             return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
         }
-        if self.would_remove_last_state(last) {
+        if self.would_remove_last_voter_with_state(last) {
             return; // the replica requests a snapshot at the next heartbeat
         }
         if has_space {
-            self.accept_up_to(from, last);
+            self.acknowledge_up_to(from, last);
         } else {
             let response = AppendResponse::NoRoom { last };
             self.send_when_durable(from, Rpc::AppendEntriesResponse(response));
@@ -125,12 +125,12 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.on_leader_commit(Index::ZERO); // zero records only that a leader has made contact
+        self.lifecycle.record_leader_index_if_joining(Index::ZERO); // zero records only that a leader has made contact
         let end = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(end));
         if commit > end && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
-            self.accept_up_to(from, last); // the leader sees an index below its match index, and responds with an append
+            self.acknowledge_up_to(from, last); // the leader sees an index below its match index, and responds with an append
         }
         if commit > self.log.last() && !self.is_joining() {
             // The leader believes that this log is longer, so the disk may have been restored from an older copy. A delayed

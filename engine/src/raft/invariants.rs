@@ -62,7 +62,8 @@ impl Group {
             ),
             (
                 // A replica is not counted as a member if the group knows its node with another data directory, as after a wipe.
-                !has_campaigned || (!self.is_joining() && self.uncounted_in().is_none()),
+                !has_campaigned
+                    || (!self.is_joining() && self.report_of_other_incarnation().is_none()),
                 "only a counted member campaigns",
             ),
             (

@@ -336,7 +336,7 @@ impl Group {
             self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
         // The periodic work of the extensions.
-        self.prune_lineage();
+        self.prune_term_marks();
         self.record_incarnations();
         self.maybe_leave_joint();
         self.advance_recovery();

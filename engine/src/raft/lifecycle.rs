@@ -182,7 +182,10 @@ impl Group {
             (Phase::Quarantined, standing == Standing::Lost),
             (Phase::Rejoining, standing == Standing::Joining && rejoins),
             (Phase::Joining, standing == Standing::Joining),
-            (Phase::Uncounted, self.uncounted_in().is_some()),
+            (
+                Phase::Uncounted,
+                self.report_of_other_incarnation().is_some(),
+            ),
             (Phase::Halted, self.log.is_halted()),
             (Phase::Refilling, self.log.has_pending_snapshot()),
             (Phase::InConflict, self.is_in_conflict()),
@@ -240,7 +243,7 @@ impl Group {
 
     /// Enters [`Phase::Outcast`], unless the replica is exporting already.
     pub(crate) fn become_outcast(&mut self) {
-        if self.after_export().is_none() {
+        if self.membership_after_export().is_none() {
             self.stop(Stop::Outcast);
         }
     }
@@ -251,7 +254,7 @@ impl Group {
     }
 
     /// The membership that an exporting replica records when it is deleted.
-    pub(crate) fn after_export(&self) -> Option<&Membership> {
+    pub(crate) fn membership_after_export(&self) -> Option<&Membership> {
         match self.lifecycle.stop()? {
             Stop::Exporting(membership) => Some(membership),
             Stop::Outcast => None,

@@ -245,7 +245,10 @@ impl RaftLog {
     /// index. A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
     pub fn accept(&mut self, blocks: &[Block]) -> Result<Option<Index>, CommittedConflict> {
         self.seal();
-        let Some(from) = blocks.iter().find_map(|block| self.first_missing_index(block)) else {
+        let Some(from) = blocks
+            .iter()
+            .find_map(|block| self.first_missing_index(block))
+        else {
             return Ok(None);
         };
         if from <= self.commit {

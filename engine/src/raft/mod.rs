@@ -181,7 +181,7 @@ pub struct Group {
     /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
     /// Whether the replica was created by this process as an initial member with an empty log. Its disk may have been wiped.
-    is_new_founder: bool,
+    is_new_initial_member: bool,
     /// See [`Self::expect_blank_voters`].
     #[cfg(feature = "scenarios")]
     has_blank_voters: bool,
@@ -245,7 +245,7 @@ impl Group {
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
             log.await_state(); // skipped for a quarantined replica that still has a log: it keeps its log and its state
         }
-        let is_new_founder = lifecycle.is_member() && log.last() == Index::ZERO;
+        let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
             id: stored.group,
             node: own.node,
@@ -296,7 +296,7 @@ impl Group {
             },
             transferred_in: Term::ZERO,
             membership_request_elapsed: 0,
-            is_new_founder,
+            is_new_initial_member,
             #[cfg(feature = "scenarios")]
             has_blank_voters: false,
         };
@@ -332,7 +332,7 @@ impl Group {
             Input::Compact(index) => self.on_compact(index),
             Input::Wish(wish) => self.on_desired_membership(wish), // a request to join or leave
             Input::TransferLeadership(to) => self.on_transfer(to),
-            Input::WantLeadership => self.want_leadership(),
+            Input::WantLeadership => self.request_leadership_if_preferred(),
             Input::Import(snapshot) => self.on_import(snapshot),
             Input::Recover(survivors) => self.on_recover(survivors),
             Input::Unsent(node, prev) => self.on_unsent(node, prev),
@@ -600,7 +600,7 @@ impl Group {
     }
 
     /// Acknowledges that the log matches the leader's up to `last`.
-    fn accept_up_to(&mut self, leader: NodeId, last: Index) {
+    fn acknowledge_up_to(&mut self, leader: NodeId, last: Index) {
         let response = AppendResponse::Accepted { last };
         self.send_when_durable(leader, Rpc::AppendEntriesResponse(response));
     }

@@ -199,7 +199,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            self.lifecycle.on_leader_commit(index);
+            self.lifecycle.record_leader_index_if_joining(index);
         }
         for i in 0..u64::from(count) {
             let Some(request) = first_request.checked_add(i) else {

@@ -167,7 +167,7 @@ impl ReadRounds {
     }
 
     /// Discards a peer's echo, so that the group quiesces only after a new one.
-    pub(super) fn clear_echo(&mut self, id: NodeId) {
+    pub(super) fn forget_heartbeat_response(&mut self, id: NodeId) {
         self.echoed.remove(&id);
     }
 
@@ -184,7 +184,7 @@ impl ReadRounds {
     /// that was sent after the latest activity. If no such round exists yet, the last round counts.
     ///
     /// Any such round suffices. Requiring the newest would never succeed if a round trip exceeds the heartbeat interval.
-    pub(super) fn has_echo_after_activity(&self, id: NodeId) -> bool {
+    pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.last_round_before_activity + 1);
         !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }

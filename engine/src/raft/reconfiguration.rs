@@ -221,7 +221,7 @@ impl Group {
         self.applied_change = membership.index;
         self.membership = Arc::new(membership);
         self.format.retry_ticks = 0; // a pending announcement of this node's command format may be repeated at once
-        self.wake_removed(); // removed peers get no further messages, so they must not stay in the idle (quiesced) state
+        self.wake_removed_peers(); // removed peers get no further messages, so they must not stay in the idle (quiesced) state
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;

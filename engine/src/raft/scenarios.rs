@@ -81,8 +81,9 @@ impl Group {
     /// Returns the index of a configuration that does not count this replica as a member, if a peer has reported one. Such a
     /// configuration lists this node with another data directory, for example because its disk was wiped.
     #[doc(hidden)]
-    pub fn told_uncounted(&self) -> Option<Index> {
-        self.uncounted_in().map(|reported| reported.index)
+    pub fn reported_uncounted_index(&self) -> Option<Index> {
+        self.report_of_other_incarnation()
+            .map(|reported| reported.index)
     }
 
     /// Whether the replica has found a peer whose log has diverged from its own, as after a second bootstrap of the group.
@@ -99,7 +100,7 @@ impl Group {
 
     /// Returns the index of the configuration that removed this replica according to its peers, and how many of them reported it.
     #[doc(hidden)]
-    pub fn believed_removal(&self) -> Option<(Index, usize)> {
+    pub fn reported_removal(&self) -> Option<(Index, usize)> {
         let removal_notices = self
             .lifecycle
             .removal_notices()

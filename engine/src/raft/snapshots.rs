@@ -140,7 +140,7 @@ impl Group {
         }
         self.install(snapshot);
         let last = self.log.commit();
-        self.accept_up_to(from, last);
+        self.acknowledge_up_to(from, last);
     }
 
     /// Imports another group's snapshot as the initial state of a new group, and adopts its term. The replica must have no term

@@ -26,7 +26,7 @@
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
 use super::extensions::recovery::recovery_count;
-use super::extensions::removal::Coverage;
+use super::extensions::removal::PeerLog;
 use super::message::{Envelope, Scope};
 use super::read_index::ReadMode;
 use super::rpc::{Incoming, Rpc, Sender};
@@ -150,7 +150,7 @@ impl Group {
                     &report.membership,
                     report.applied,
                     // The sender may lack entries that this replica knows to be committed.
-                    Coverage::Unknown,
+                    PeerLog::MayLackCommittedEntries,
                 );
             }
             Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),

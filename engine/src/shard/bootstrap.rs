@@ -72,7 +72,7 @@ impl<P, R> Shard<P, R> {
         rejoins_as: Option<&Member>,
         reply: Option<BootstrapReply>,
     ) {
-        let meta = description.encode_rejoining(rejoins_as);
+        let meta = description.encode_with_rejoin(rejoins_as);
         let stored = StoredGroup {
             group,
             meta: meta.clone(),

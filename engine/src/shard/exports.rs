@@ -113,7 +113,7 @@ impl<P, R> Replica<P, R> {
     /// Stops the replica when a conflict starts, and updates its reported error when the conflict ends. On a node without exports,
     /// also deletes a replica that waits for its export, once `Leave` has been called.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(reported_membership) = self.raft.after_export() {
+        if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
             if is_leaving && !turn.supervision.has_exports() {
@@ -174,7 +174,9 @@ impl<P, R> Shard<P, R> {
             if replica.raft.needs_export() {
                 replica.resume_after_export(turn);
                 replica.mark_dirty(turn);
-            } else if let Some(reported_membership) = replica.raft.after_export().cloned() {
+            } else if let Some(reported_membership) =
+                replica.raft.membership_after_export().cloned()
+            {
                 replica.schedule_deletion(turn, reported_membership);
             }
         });

@@ -200,14 +200,16 @@ impl<P, R> Replica<P, R> {
     /// Writes the replica's description in this turn's batch.
     pub(super) fn write_description(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().pending_description_writes += 1;
-        let description = self.description().encode_rejoining(self.raft.rejoins_as());
+        let description = self
+            .description()
+            .encode_with_rejoin(self.raft.rejoins_as());
         turn.descriptions.insert(self.group, description);
     }
 
     /// Updates the peer addresses and the leadership counts after a membership change.
     pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
-        self.update_spread(turn);
+        self.update_leader_balance(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
     }

@@ -84,7 +84,7 @@ impl PeerBudget {
     }
 
     /// The groups whose snapshot waits for disk space, as the shards last reported them.
-    pub fn waiting_for_room(&self) -> Vec<GroupId> {
+    pub fn groups_waiting_for_space(&self) -> Vec<GroupId> {
         self.waiting_for_space
             .lock()
             .values()

@@ -3,7 +3,7 @@
 //! Each group has a [preferred leader](crate::raft::extensions::placement). A node **requests** the leadership of the groups that
 //! prefer it. A node that leads too many groups **offers** some of these leaderships to other voters.
 //!
-//! A node runs its groups on several event loops, called shards. They share one [`Spread`], which counts the groups that the node
+//! A node runs its groups on several event loops, called shards. They share one [`LeaderBalance`], which counts the groups that the node
 //! leads. It also computes the node's **limit**, the number of groups that the node should lead at most.
 //!
 //! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing.
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::Shard;
+use super::leader_balance::{LeadableGroup, LeaderBalance};
 use super::replica::Replica;
-use super::spread::{LeadableGroup, Spread};
 use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -46,8 +46,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Updates this replica's entry in the node's [`Spread`], after a change of leader or membership.
-    pub(super) fn update_spread(&self, turn: &Turn<P, R>) {
+    /// Updates this replica's entry in the node's [`LeaderBalance`], after a change of leader or membership.
+    pub(super) fn update_leader_balance(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
         let voters = configuration
             .voters
@@ -59,29 +59,31 @@ impl<P, R> Replica<P, R> {
             leads: self.raft.leader() == Some(node),
             has_transferred_leadership: self.raft.has_transferred_leadership(),
         });
-        let mut spread = turn.spread.lock();
-        spread.set(self.group, leadable);
+        let mut leader_balance = turn.leader_balance.lock();
+        leader_balance.set(self.group, leadable);
         // A leadership that an operator has moved here is not offered to other nodes, and neither is any other unrequested one.
         // This rule ends when the former leader can no longer lead the group.
-        spread.allow_offer_unless_voter(self.group, |former_leader| {
+        leader_balance.allow_offer_unless_voter(self.group, |former_leader| {
             configuration.may_lead(former_leader)
         });
     }
 
-    /// Reports a leadership transfer message to the node's [`Spread`]. Accepts an offer if the node is below its limit.
+    /// Reports a leadership transfer message to the node's [`LeaderBalance`]. Accepts an offer if the node is below its limit.
     pub(super) fn on_leadership_message(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
         let is_transfer = matches!(envelope.message, Message::TimeoutNow);
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
             return;
         }
         // `WantLeadership` is a request if a follower sends it, and an offer if the leader does.
-        let mut spread = turn.spread.lock();
+        let mut leader_balance = turn.leader_balance.lock();
         if is_transfer {
-            spread.on_transfer(self.group, envelope.from);
+            leader_balance.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
             // The sender wants to lead again, so the leaderships that it has transferred to this node may be offered again.
-            spread.allow_offers_from(envelope.from);
-        } else if self.accepts_offers(turn) && spread.record_request_if_below_limit(self.group) {
+            leader_balance.allow_offers_from(envelope.from);
+        } else if self.accepts_offers(turn)
+            && leader_balance.record_request_if_below_limit(self.group)
+        {
             self.raft.request_leadership();
         }
     }
@@ -119,23 +121,23 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// Makes the shards of one node share their leadership counts. The shards must be empty.
     #[doc(hidden)]
-    pub fn form_node(shards: &mut [Self]) {
-        let spread = Arc::<Mutex<Spread>>::default();
+    pub fn share_leader_balance(shards: &mut [Self]) {
+        let leader_balance = Arc::<Mutex<LeaderBalance>>::default();
         for shard in shards {
-            shard.turn.spread = Arc::clone(&spread);
+            shard.turn.leader_balance = Arc::clone(&leader_balance);
         }
     }
 
     /// Sends this shard's leadership offers. Shard 0 starts a new round of offers in each election timeout.
     pub(super) fn offer_leaderships(&mut self) {
         let turn = &self.turn;
-        let mut spread = turn.spread.lock();
+        let mut leader_balance = turn.leader_balance.lock();
         let starts_round = turn.ticks.is_multiple_of(turn.limits.election_ticks.into());
         if self.id == 0 && starts_round && turn.config.lead_again_ticks > 0 {
-            spread.begin_round();
+            leader_balance.begin_round();
         }
-        let offers = spread.take_offers(|group| self.groups.contains_key(&group));
-        drop(spread);
+        let offers = leader_balance.take_offers(|group| self.groups.contains_key(&group));
+        drop(leader_balance);
         for group in offers {
             self.with_replica(group, |replica, turn| {
                 // An idle replica receives no ticks, so its clock must catch up before any input.
@@ -169,7 +171,7 @@ impl<P, R> Shard<P, R> {
                 continue; // the replica was removed, or its request was rescheduled
             };
             let may_request = replica.raft.misses_leadership() && replica.can_lead(turn);
-            if may_request && !turn.spread.lock().record_preferred_request(group) {
+            if may_request && !turn.leader_balance.lock().record_preferred_request(group) {
                 // The node already leads as many groups as its limit allows. The delay is not doubled for that.
                 replica.schedule_leadership_request(turn, attempts);
                 continue;
@@ -200,7 +202,7 @@ impl<P, R> Shard<P, R> {
                 replica.mark_dirty(turn);
             }
             replica.raft.forget_hand_over(); // clears the record of the leadership transfer
-            replica.update_spread(turn);
+            replica.update_leader_balance(turn);
             replica.schedule_leadership_request(turn, 0); // no failed attempts yet
         }
     }

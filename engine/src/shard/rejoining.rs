@@ -37,7 +37,7 @@ pub(crate) enum Uncounted {
 
 impl<P, R> Replica<P, R> {
     pub(super) fn is_uncounted_or_rejoining(&self) -> bool {
-        self.raft.rejoins_as().is_some() || self.raft.uncounted_in().is_some()
+        self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
     /// Returns the reason why the replica does not serve during its rejoin.
@@ -90,7 +90,7 @@ impl<P, R> Replica<P, R> {
         request: Envelope,
     ) {
         if turn.accepted_incarnations.get(&node) == Some(&incarnation) {
-            self.raft.skip_repeat_interval(node, incarnation);
+            self.raft.skip_rejoin_delay(node, incarnation);
         }
         self.step(turn, Input::Message(request));
         // Record the new incarnation, if this leader is now replacing the former one.
@@ -111,7 +111,7 @@ impl<P, R> Replica<P, R> {
         if self.phase() == Phase::Exporting {
             return; // the replica's data must be saved to a file first
         }
-        if let Some(reported_membership) = self.raft.uncounted_in().cloned() {
+        if let Some(reported_membership) = self.raft.report_of_other_incarnation().cloned() {
             self.on_uncounted(turn, reported_membership);
         } else if self
             .raft
@@ -165,7 +165,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    pub(crate) fn with_uncounted(mut self, uncounted_policy: Uncounted) -> Self {
+    pub(crate) fn with_uncounted_policy(mut self, uncounted_policy: Uncounted) -> Self {
         self.turn.uncounted_policy = uncounted_policy;
         self
     }

@@ -31,7 +31,7 @@ use crate::traits::{GroupWrite, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Term};
 
 /// A replica that is being deleted.
-pub(super) struct Removing {
+pub(super) struct PendingRemoval {
     /// Callers that wait for the deletion.
     pub leave_callers: Vec<LeaveReply>,
     /// The rejoin that follows the deletion, if any.
@@ -56,7 +56,7 @@ pub(super) struct OrphanSnapshots {
     rejoin: Option<(Rejoin, Membership)>,
 }
 
-impl Removing {
+impl PendingRemoval {
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
     fn needs_record(&self) -> bool {
         let (hard_state, membership) = &self.retained;
@@ -139,7 +139,7 @@ impl<P, R> Shard<P, R> {
 
     /// Stops a replica as an outcast. The caller then exports its data to a file, and calls [`Self::discard`].
     #[doc(hidden)]
-    pub fn cast_out(&mut self, group: GroupId) {
+    pub fn stop_replica_for_export(&mut self, group: GroupId) {
         self.with_replica(group, Replica::stop_as_outcast);
     }
 
@@ -230,7 +230,7 @@ impl<P, R> Shard<P, R> {
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
-        self.turn.spread.lock().set(group, None);
+        self.turn.leader_balance.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.unexported.lock().remove(&group);
         if replica.raft.rejoins_as().is_none() {
@@ -247,7 +247,7 @@ impl<P, R> Shard<P, R> {
             .send
             .extend(replica.raft.wake_ups_at_deletion());
         replica.fail_all_requests(&mut self.turn);
-        let removing = Removing {
+        let removing = PendingRemoval {
             leave_callers,
             rejoin,
             retained: (hard_state, membership),
@@ -266,7 +266,7 @@ impl<P, R> Shard<P, R> {
         let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removals.push(GroupWrite {
             remove: true,
-            meta: needs_record.then(|| description.encode_rejoining(desired_member)),
+            meta: needs_record.then(|| description.encode_with_rejoin(desired_member)),
             hard_state: needs_record.then_some(hard_state),
             ..GroupWrite::new(group)
         });

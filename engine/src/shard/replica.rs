@@ -225,9 +225,11 @@ impl<P, R> Replica<P, R> {
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
         // The description is the replica's metadata in the log. A replica that is rejoining its group stores its desired role
         // there.
-        let has_description_changed = self.raft.take_description_changed();
-        let meta = has_description_changed
-            .then(|| self.description().encode_rejoining(self.raft.rejoins_as()));
+        let has_description_changed = self.raft.take_metadata_changed();
+        let meta = has_description_changed.then(|| {
+            self.description()
+                .encode_with_rejoin(self.raft.rejoins_as())
+        });
         if let Some((number, mut write)) = effects.write.take() {
             write.meta = meta;
             if let Some(snapshot) = effects.install.take() {
@@ -329,7 +331,7 @@ impl<P, R> Replica<P, R> {
         };
         // A group that was bootstrapped twice has conflicting logs. The core then checks whether its own log has client data.
         self.raft
-            .search_for_data(&mut source, &turn.has_no_client_data);
+            .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
         self.raft.set_may_apply(has_capacity && !is_moving);
         let effects = self
@@ -363,7 +365,7 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
-            self.update_spread(turn);
+            self.update_leader_balance(turn);
             if leader.is_some() {
                 self.retry_reads_at_new_leader(turn);
                 self.maybe_request_leadership(turn);

@@ -245,7 +245,7 @@ impl<P, R> Replica<P, R> {
         } else if self.retention.may_be_loan && !idle.is_zero() {
             // The replica needs the file to repair its own state, so the file should stop being a loan. If the disk has too little
             // space for that, the file is deleted after the grace period.
-            self.retention.may_be_loan = !account.settle(self.group);
+            self.retention.may_be_loan = !account.end_loans(self.group);
             self.retention.may_be_loan && idle >= sweep.grace
         } else {
             // An outdated file is deleted only to make space for a new one.
@@ -290,7 +290,7 @@ impl<P, R> Shard<P, R> {
         let is_space_low = turn
             .peer_budget
             .account
-            .wants_spares(&mut turn.space_refusals_seen);
+            .should_free_space(&mut turn.space_refusals_seen);
         let sweep = Sweep {
             period: tick * ticks,
             grace: if is_space_low || turn.room == Room::Full {
@@ -298,7 +298,7 @@ impl<P, R> Shard<P, R> {
             } else {
                 FILE_GRACE
             },
-            any_snapshot_lacks_space: !turn.peer_budget.waiting_for_room().is_empty(),
+            any_snapshot_lacks_space: !turn.peer_budget.groups_waiting_for_space().is_empty(),
         };
         let mut waiting = Vec::new();
         for group in std::mem::take(&mut self.turn.groups_to_sweep) {

@@ -84,7 +84,7 @@ impl<P, R> Shard<P, R> {
 
     /// Returns the batch that a host writes when it stops this shard.
     pub fn write_before_stop(&mut self) -> Option<WriteBatch> {
-        self.last_write()
+        self.write_at_shutdown()
     }
 }
 

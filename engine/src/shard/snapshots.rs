@@ -412,7 +412,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Compacts the log up to `index`, but not beyond the durable state. A restart must replay the entries after that state.
-    pub(super) fn compact_covered(&mut self, turn: &mut Turn<P, R>, index: Index) {
+    pub(super) fn compact_within_durable_state(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let end = if self.is_witness {
             index
         } else {
@@ -608,7 +608,10 @@ impl<P, R> Replica<P, R> {
             .answers
             .extend(superseded.map(AppendedChange::into_answer));
         // A replica that is rejoining its group must keep its desired role and address in the new metadata.
-        write.meta = Some(self.description().encode_rejoining(self.raft.rejoins_as()));
+        write.meta = Some(
+            self.description()
+                .encode_with_rejoin(self.raft.rejoins_as()),
+        );
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));

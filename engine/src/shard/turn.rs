@@ -17,12 +17,12 @@ use super::cache_budget::CacheBudget;
 use super::clocks::Clocks;
 use super::effects::{Answer, TurnEffects};
 use super::fetches::Fetches;
+use super::leader_balance::LeaderBalance;
 use super::pacing::LogSharing;
 use super::peer_budget::PeerBudget;
 use super::peer_silence::SilenceDetector;
 use super::preferred::LeadershipRequests;
 use super::rejoining::Uncounted;
-use super::spread::Spread;
 use super::supervision::Supervision;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
@@ -80,7 +80,7 @@ pub(super) struct Turn<P, R> {
     /// The scheduled requests for the leadership of groups that prefer this node.
     pub leadership_requests: LeadershipRequests,
     /// Counts and limits the groups that this node leads.
-    pub spread: Arc<Mutex<Spread>>,
+    pub leader_balance: Arc<Mutex<LeaderBalance>>,
     /// The policy for a replica that its group no longer counts as a member, for example after its disk was wiped.
     pub uncounted_policy: Uncounted,
     /// For each node whose disk was wiped, the new incarnation (data directory id) that a leader on this shard has accepted.
@@ -148,7 +148,7 @@ impl<P, R> Turn<P, R> {
             clocks: Clocks::default(),
             silence: SilenceDetector::default(),
             leadership_requests: LeadershipRequests::default(),
-            spread: Arc::default(),
+            leader_balance: Arc::default(),
             uncounted_policy: Uncounted::Rejoins,
             accepted_incarnations: BTreeMap::new(),
             checks_invariants: false,

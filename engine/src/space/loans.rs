@@ -107,7 +107,7 @@ impl Account {
     ///
     /// Returns false if a large file would then cause puts to be refused. In that case the file remains a loan, and the caller must
     /// delete it.
-    pub fn settle(&self, group: GroupId) -> bool {
+    pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large = loans_of(&ledger, group).filter(|(_, entry)| self.is_large(entry.bytes()));
         let bytes = large.map(|(_, entry)| entry.written_bytes).sum::<u64>();

@@ -80,7 +80,7 @@ fn only_one_large_transfer_borrows_from_the_reserve_and_no_fallback_does() {
     assert!(!fits(Purpose::Fallback, 57) && !fits(Purpose::Transfer, 173));
     let _file = write_file(&account, &free, 50);
     assert!(!fits(Purpose::Transfer, 50) && fits(Purpose::Transfer, 1));
-    assert!(!account.settle(GROUP));
+    assert!(!account.end_loans(GROUP));
     assert!(account.admits(Priority::Entries));
 }
 
@@ -88,7 +88,7 @@ fn only_one_large_transfer_borrows_from_the_reserve_and_no_fallback_does() {
 fn a_file_that_stays_counts_as_used() {
     let (account, free) = account(500);
     let _file = write_file(&account, &free, 100);
-    assert!(account.settle(GROUP));
+    assert!(account.end_loans(GROUP));
     account.measure();
     assert_eq!(account.room(Priority::Puts), 80 * MIB);
 }
@@ -106,10 +106,10 @@ fn a_received_state_must_fit_above_the_floor_of_puts() {
 fn a_refused_claim_asks_once_for_the_spares() {
     let (account, _) = account(1000);
     let mut refusals = 0;
-    assert!(!account.wants_spares(&mut refusals));
+    assert!(!account.should_free_space(&mut refusals));
     assert!(account.claim(Priority::Optional, 700 * MIB).is_err());
-    assert!(account.wants_spares(&mut refusals));
-    assert!(!account.wants_spares(&mut refusals));
+    assert!(account.should_free_space(&mut refusals));
+    assert!(!account.should_free_space(&mut refusals));
 }
 
 #[test]

@@ -88,7 +88,7 @@ async fn a_halted_replica_stays_halted_as_an_outcast() {
     world.machine.refusals.lock().insert(BAD, newer.clone());
     assert!(host.propose(GROUP, BAD).await.is_err());
     world.event(is_halted).await;
-    host.cast_out(GROUP);
+    host.stop_replica_for_export(GROUP);
     while !host.supervision().is_outcast(GROUP) {
         host.status(&[]).await;
     }

@@ -317,11 +317,11 @@ fn a_file_that_does_not_fit_waits_while_the_log_is_compacted() {
     nodes.return_behind(1);
     nodes.write(1, 5 * THRESHOLD);
     assert!(nodes.transfers.is_empty() && nodes.logs()[0] < THRESHOLD);
-    assert_eq!(nodes.budget.waiting_for_room(), [GroupId(1)]);
+    assert_eq!(nodes.budget.groups_waiting_for_space(), [GroupId(1)]);
     nodes.leave_free(700 << 20);
     nodes.pass(2 * SECOND);
     assert_eq!(nodes.transfers.len(), 1);
-    assert_eq!(nodes.budget.waiting_for_room(), []);
+    assert_eq!(nodes.budget.groups_waiting_for_space(), []);
 }
 
 #[test]

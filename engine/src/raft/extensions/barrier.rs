@@ -233,7 +233,7 @@ impl Group {
         let is_member = self.membership.index > Index::ZERO && !self.is_joining();
         let may_issue = is_member
             // A replica on another data directory (incarnation) than the recorded one may have lost entries.
-            && !self.is_uncounted()
+            && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
             // `has_unknown_kinds` is true after a restart, until the log has been scanned for configuration changes.

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
 //! | Stops serving | It has no leader, and either a quorum needs the rivals' votes, or no leader was elected for some time. |
-//! | Does not lead | The other history lists this node as a member, and takes precedence (`Group::defers_to_rivals`). |
+//! | Does not lead | The other history lists this node as a member, and takes precedence (`Group::yields_to_other_history`). |
 //! | Rejoins in the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 
 use std::collections::BTreeMap;
@@ -83,7 +83,9 @@ impl Group {
         let is_leaderless_too_long =
             self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
         self.leader.is_none()
-            && (lacks_quorum_without_rivals || is_leaderless_too_long || self.defers_to_rivals())
+            && (lacks_quorum_without_rivals
+                || is_leaderless_too_long
+                || self.yields_to_other_history())
     }
 
     /// Returns the node ids of the rivals.
@@ -131,7 +133,7 @@ impl Group {
     /// 1. One node creates a group, and two more join.
     /// 2. The first node is wiped or rolled back, and leads the group alone again.
     /// 3. Both histories have a quorum, and accept writes.
-    pub(in crate::raft) fn defers_to_rivals(&self) -> bool {
+    pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
@@ -145,7 +147,8 @@ impl Group {
         };
         // This replica was bootstrapped on an empty disk, and the rival's history has recorded an earlier disk of this node.
         let rival_predates_wipe = |reported: &Membership| {
-            self.is_new_founder && reported.has_other_incarnation(self.node, self.incarnation)
+            self.is_new_initial_member
+                && reported.has_other_incarnation(self.node, self.incarnation)
         };
         let mut rivals = conflict.rivals.iter();
         conflict
@@ -203,7 +206,8 @@ impl Group {
             return false;
         };
         let is_behind = theirs.commit.0 < self.log.commit();
-        let still_has_entry = theirs.last_term() == term || (theirs.last_term() > term && is_behind);
+        let still_has_entry =
+            theirs.last_term() == term || (theirs.last_term() > term && is_behind);
         let would_win = !theirs.leads && self.log.last_term() < term;
         term == sender.term || (still_has_entry && would_win)
     }
@@ -234,14 +238,14 @@ impl Group {
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
         self.discard_history_checks(sender.node);
-        let must_step_down = self.defers_to_rivals() && !matches!(self.role, Role::Follower);
+        let must_step_down = self.yields_to_other_history() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
             self.become_follower(self.term(), None);
         }
     }
 
     /// Records a leader as a rival because its append contradicts a committed entry. The summaries did not show that conflict.
-    pub(in crate::raft) fn on_contradiction(&mut self, node: NodeId) {
+    pub(in crate::raft) fn on_diverged_log(&mut self, node: NodeId) {
         let Some(incarnation) = self.incarnation_of(node) else {
             tracing::error!(group = %self.id, %node, "an append against a committed entry: ignored");
             return;
@@ -301,7 +305,7 @@ impl Group {
     /// none. A compacted or unreadable entry is assumed to be a client command.
     ///
     /// `is_maintenance` returns true for a command that holds no client data.
-    pub(crate) fn search_for_data(
+    pub(crate) fn search_for_client_data(
         &mut self,
         source: &mut dyn Source,
         is_maintenance: &dyn Fn(&Bytes) -> bool,
@@ -319,7 +323,9 @@ impl Group {
         }
         match self.log.blocks(next, last, SEARCH_BYTES, source) {
             Ok(blocks) => {
-                conflict.has_data = blocks.iter().any(|block| has_command(block, is_maintenance));
+                conflict.has_data = blocks
+                    .iter()
+                    .any(|block| has_command(block, is_maintenance));
                 let end = blocks.last().map(|block| (block.last(), block.term()));
                 conflict.searched_up_to = end.unwrap_or(conflict.searched_up_to);
             }

@@ -28,7 +28,7 @@ use rand::{Rng, SeedableRng};
 use super::conflict::Conflict;
 use super::lineage::{Evidence, HistorySummary, Lineage, Mark, Relation};
 use super::recovery::recovery_count;
-use super::removal::Coverage;
+use super::removal::PeerLog;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::message::{Scope, blocks_bytes};
 use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
@@ -173,7 +173,7 @@ impl Group {
     }
 
     /// Returns whether the stored membership and lineage must be written again, and clears that flag.
-    pub(crate) fn take_description_changed(&mut self) -> bool {
+    pub(crate) fn take_metadata_changed(&mut self) -> bool {
         std::mem::take(&mut self.history.is_unsaved)
     }
 
@@ -191,13 +191,13 @@ impl Group {
             random: (mix(self.history.random, self.term().0) >> 32) as u32,
         };
         // The new lineage has the stored marks that describe this log, followed by the new mark.
-        let own_lineage = self.history.lineage.within(&self.log);
+        let own_lineage = self.history.lineage.limited_to_log(&self.log);
         self.history.pending = None;
-        self.announce_lineage(own_lineage.continued(mark, self.log.commit()));
+        self.announce_lineage(own_lineage.with_new_mark(mark, self.log.commit()));
     }
 
     /// Drops a leader's old marks once all members have an entry of its term. An absent member needs them to compare histories.
-    pub(in crate::raft) fn prune_lineage(&mut self) {
+    pub(in crate::raft) fn prune_term_marks(&mut self) {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let replicated = matched.fold(self.log.commit(), Index::min);
         if let Some(lineage) = self.history.lineage.pruned(replicated) {
@@ -319,7 +319,10 @@ impl Group {
             acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
             ..self.history_summary()
         });
-        if self.membership.counts(sender.node, sender.incarnation) {
+        if self
+            .membership
+            .lists_incarnation(sender.node, sender.incarnation)
+        {
             self.send(sender.node, Rpc::HistoryResponse(report));
         } else {
             self.send_when_durable(sender.node, Rpc::RemovalNotice(report));
@@ -330,7 +333,7 @@ impl Group {
     pub(in crate::raft) fn history_summary(&self) -> HistorySummary {
         let commit = self.log.commit();
         HistorySummary {
-            lineage: self.history.lineage.within(&self.log),
+            lineage: self.history.lineage.limited_to_log(&self.log),
             commit: (commit, self.log.term(commit).unwrap_or_default()),
             leads: matches!(self.role, Role::Leader(_)),
             ..HistorySummary::default()
@@ -402,7 +405,10 @@ impl Group {
         theirs.leads &= sender.term >= self.term();
         // While two rivals have no leader, the log that would win an election counts as a leader's, with its uncommitted entries.
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
-            let (own, theirs) = (own.as_candidate_of(&theirs), theirs.as_candidate_of(&own));
+            let (own, theirs) = (
+                own.as_leader_if_electable_by(&theirs),
+                theirs.as_leader_if_electable_by(&own),
+            );
             self.relation(&own, sender, &reported, &theirs)
         } else {
             self.relation(&own, sender, &reported, &theirs)
@@ -413,7 +419,8 @@ impl Group {
         // excluded replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
-        let is_member = is_from_rival_or_leader && reported.counts(self.node, self.incarnation);
+        let is_member =
+            is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
         match relation {
             // The summaries agree, but the peer's earlier append has contradicted a committed entry.
             Relation::Same if self.is_still_contradicting(sender, &theirs) => {
@@ -435,34 +442,35 @@ impl Group {
                 // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
                 // provably has all of this replica's committed entries.
                 let peer_log = if theirs.covers(&own) {
-                    Coverage::Proven
+                    PeerLog::HasCommittedEntries
                 } else {
-                    Coverage::Unknown
+                    PeerLog::MayLackCommittedEntries
                 };
                 self.adopt_peer_commit(sender.node, &theirs);
                 self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
                 // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of
                 // this replica. Within one history, such a candidate could not win (Raft §5.4.1).
                 deferred.retain(|it| {
-                    !is_from_candidate(&it.rpc) || !theirs.as_candidate_of(&own).contradicts(&own)
+                    !is_from_candidate(&it.rpc)
+                        || !theirs.as_leader_if_electable_by(&own).contradicts(&own)
                 });
                 if theirs.leads {
                     self.history.pending().verified_leader = Some((sender, Some(theirs.lineage)));
                 }
                 self.handle_deferred(deferred);
             }
-            Relation::Unproven => self.on_uncommitted_founding(sender, deferred),
-            Relation::Branch if self.differs_because_of_recovery(&theirs, is_member) => {
+            Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
+            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
                     sender.node,
                     sender.term,
                     &reported,
                     applied,
-                    Coverage::Unknown,
+                    PeerLog::MayLackCommittedEntries,
                 );
             }
-            Relation::Branch | Relation::Foreign => self.on_rival(sender, reported),
+            Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
         }
     }
 

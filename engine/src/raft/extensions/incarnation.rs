@@ -178,8 +178,10 @@ impl Group {
     /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
     /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
-        let known = self.uncounted_in().unwrap_or(&self.membership);
-        !self.is_uncounted() || request.configuration > known.index
+        let known = self
+            .report_of_other_incarnation()
+            .unwrap_or(&self.membership);
+        !self.group_has_other_incarnation() || request.configuration > known.index
     }
 
     /// Whether the applied membership has recorded this node's current incarnation. It is always true without incarnations.
@@ -189,10 +191,10 @@ impl Group {
     }
 
     /// Whether this replica is uncounted: the applied membership, or a peer's newer one, has another incarnation of this node.
-    pub(in crate::raft) fn is_uncounted(&self) -> bool {
+    pub(in crate::raft) fn group_has_other_incarnation(&self) -> bool {
         self.membership
             .has_other_incarnation(self.node, self.incarnation)
-            || self.uncounted_in().is_some()
+            || self.report_of_other_incarnation().is_some()
     }
 
     /// Whether the group has recorded the incarnation of each member. It is always true without incarnations.
@@ -277,7 +279,7 @@ const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Membership {
     /// Whether this incarnation of `node` is a member: the node is listed, and no other incarnation of it is recorded.
-    pub(in crate::raft) fn counts(&self, node: NodeId, incarnation: u64) -> bool {
+    pub(in crate::raft) fn lists_incarnation(&self, node: NodeId, incarnation: u64) -> bool {
         self.addresses().any(|(id, _)| id == node) && !self.has_other_incarnation(node, incarnation)
     }
 
@@ -290,7 +292,7 @@ impl Membership {
 
 impl Group {
     /// Returns the newest membership that a peer has reported, if it has another incarnation of this node.
-    pub(crate) fn uncounted_in(&self) -> Option<&Membership> {
+    pub(crate) fn report_of_other_incarnation(&self) -> Option<&Membership> {
         let reported = self.lifecycle.removal_notices()?.newest();
         let is_current = reported.index >= self.membership.index;
         (is_current && reported.has_other_incarnation(self.node, self.incarnation))
@@ -302,7 +304,7 @@ impl Group {
     /// A replica that has data, or may have lost its log (`is_lost`), waits for the notices of a quorum. A single member that has
     /// sent a notice may lack that data.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
-        let reported = self.uncounted_in()?;
+        let reported = self.report_of_other_incarnation()?;
         let has_data = self.log.last() > Index::ZERO || self.is_lost();
         if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
@@ -342,7 +344,7 @@ impl Group {
     }
 
     /// Ends a campaign or a leadership that began before the replica learned that it is uncounted.
-    pub(in crate::raft) fn on_uncounted(&mut self) {
+    pub(in crate::raft) fn end_campaign_or_leadership(&mut self) {
         if !matches!(self.role, Role::Follower) {
             self.become_follower(self.hard_state.term, None);
         }
@@ -354,7 +356,7 @@ impl Group {
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
         let election = self.limits.election_ticks;
-        let period = if self.uncounted_in().is_some() {
+        let period = if self.report_of_other_incarnation().is_some() {
             (election / 3).max(1)
         } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
             UNRECORDED_TIMEOUTS * election

@@ -194,7 +194,9 @@ impl Group {
     /// The result is `false` while the group still lists an earlier incarnation of this node, which must be removed first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.wished_place().map(|requested| requested.role);
-        role == Some(MemberRole::Witness) && self.is_joining() && !self.is_uncounted()
+        role == Some(MemberRole::Witness)
+            && self.is_joining()
+            && !self.group_has_other_incarnation()
     }
 
     /// Sends a join request. A leader, which asks only to change its own address, handles the request itself.
@@ -217,7 +219,7 @@ impl Group {
         let lacks_barrier = is_witness && self.awaits_barrier();
         // While the group lists an earlier incarnation of this node, only a witness requests its barrier. It then sends its join
         // request without waiting for the response, because a leader of an earlier release sends none.
-        if lacks_barrier || (self.awaits_barrier() && !self.is_uncounted()) {
+        if lacks_barrier || (self.awaits_barrier() && !self.group_has_other_incarnation()) {
             self.request_barrier(others.clone());
         }
         let Some(to) = self.next_recipient(self.leader, &others) else {
@@ -468,7 +470,7 @@ impl Group {
     }
 
     /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation. The caller can then use
-    /// [`Self::skip_repeat_interval`] in the node's other groups.
+    /// [`Self::skip_rejoin_delay`] in the node's other groups.
     pub(crate) fn replacing_incarnation(&self) -> Option<(NodeId, u64)> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -481,7 +483,7 @@ impl Group {
     ///
     /// It applies only to a node that replaces its former incarnation. The caller must have seen another group accept the new
     /// incarnation.
-    pub(crate) fn skip_repeat_interval(&mut self, node: NodeId, incarnation: u64) {
+    pub(crate) fn skip_rejoin_delay(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)

@@ -67,7 +67,7 @@ pub(crate) struct Lineage {
 impl Lineage {
     /// Returns the lineage with only the marks that are known to describe `log`. The others must be omitted because a follower
     /// stores its leader's lineage before it has all the entries.
-    pub(in crate::raft) fn within(&self, log: &RaftLog) -> Self {
+    pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
             log.term(mark.first) == Some(mark.term)
@@ -87,7 +87,7 @@ impl Lineage {
     /// 1. A replica that conflicts with another history wins many elections, and steps down each time.
     /// 2. The marks of these terms displace those that show the conflict.
     /// 3. A replica of the other history follows it.
-    pub(in crate::raft) fn continued(&self, mark: Mark, commit: Index) -> Self {
+    pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
             let is_committed = marks[MAX_MARKS / 2].first <= commit;
@@ -203,7 +203,7 @@ impl HistorySummary {
     /// Returns this summary with `leads` set if its log would win the vote of `other` (Raft §5.4.1).
     ///
     /// Such a replica could become the leader of `other`, so [`Self::contradicts`] must consider its uncommitted entries too.
-    pub(in crate::raft) fn as_candidate_of(&self, other: &Self) -> Self {
+    pub(in crate::raft) fn as_leader_if_electable_by(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
             ..self.clone()
@@ -234,11 +234,11 @@ pub(in crate::raft) enum Relation {
     /// No evidence shows that the histories differ.
     Same,
     /// The peer has a different first entry, but has committed nothing. It may be the group's first leader, which was deposed.
-    Unproven,
+    UncommittedFounding,
     /// The histories have the same founding, and have diverged since.
-    Branch,
+    Diverged,
     /// The group was founded twice.
-    Foreign,
+    FoundedTwice,
 }
 
 /// The facts about one replica that a comparison of histories uses.
@@ -270,12 +270,12 @@ impl Evidence<'_> {
             Relation::Same
         } else if !self.shares_founding_with(peer) {
             if marks_differ || peer.has_established_history() || other.contradicts(own) {
-                Relation::Foreign
+                Relation::FoundedTwice
             } else {
-                Relation::Unproven
+                Relation::UncommittedFounding
             }
         } else if marks_differ || own.contradicts(other) || other.contradicts(own) {
-            Relation::Branch
+            Relation::Diverged
         } else {
             Relation::Same
         }

@@ -7,7 +7,7 @@
 //! up, because a transfer blocks writes until its target has the whole log. A replica that has transferred the leadership away does
 //! not request it back. The transfer had a reason, such as an operator's request or a full disk.
 //!
-//! A node that leads too many groups offers some to other voters (`shard/spread.rs`). The offer is a
+//! A node that leads too many groups offers some to other voters (`shard/leader_balance.rs`). The offer is a
 //! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
 
 use rand::seq::IndexedRandom;
@@ -69,7 +69,7 @@ impl Group {
     }
 
     /// Requests the leadership, if this replica is the preferred leader and should lead.
-    pub(in crate::raft) fn want_leadership(&mut self) {
+    pub(in crate::raft) fn request_leadership_if_preferred(&mut self) {
         if self.misses_leadership() {
             self.request_leadership();
         }

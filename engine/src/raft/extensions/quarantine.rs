@@ -24,7 +24,7 @@
 use rand::Rng;
 
 use super::barrier::Barrier;
-use super::removal::{Coverage, RemovalNotices};
+use super::removal::{PeerLog, RemovalNotices};
 use crate::raft::Group;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Member, Membership};
@@ -107,7 +107,7 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
-                    Coverage::Unknown,
+                    PeerLog::MayLackCommittedEntries,
                 );
             }
             _ => {} // Ignoring is the safe default, also for message kinds that are added later.

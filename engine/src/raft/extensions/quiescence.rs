@@ -112,7 +112,7 @@ impl Group {
             || self.election.promise_elapsed < self.limits.election_ticks // a read lease may still forbid a vote
             || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
             || self.must_announce_format() // the group has not recorded this node's command format
-            || self.uncounted_in().is_some() // the group has recorded another data directory for this node
+            || self.report_of_other_incarnation().is_some() // the group has recorded another data directory for this node
             || self.history.needs_ticks() // a comparison of this log with a peer's is in progress
             || self.log.applying() < self.log.commit()
     }
@@ -203,7 +203,7 @@ impl Group {
     }
 
     /// Wakes the peers that a change has removed. The leader sends them nothing after this.
-    pub(in crate::raft) fn wake_removed(&mut self) {
+    pub(in crate::raft) fn wake_removed_peers(&mut self) {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
 
@@ -265,7 +265,7 @@ impl Group {
         // The peer must also be reachable, and have responded to a heartbeat that was sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
             peer.is_caught_up(last)
-                && leader.reads.has_echo_after_activity(id)
+                && leader.reads.has_heartbeat_response_after_activity(id)
                 && !peer.is_cut_off()
         };
         // A disconnected voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
@@ -303,7 +303,7 @@ impl Group {
             self.request_snapshot(from);
         } else if commit > end {
             let last = self.log.commit();
-            self.accept_up_to(from, last);
+            self.acknowledge_up_to(from, last);
         } else if is_leader_unconfirmed || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {

@@ -134,7 +134,7 @@ impl Group {
             return Err(RecoveryRefusal::NoData);
         }
         // A node with another data directory (incarnation) than the recorded one has lost the group's state too.
-        if self.is_joining() || self.cannot_apply() || self.is_uncounted() {
+        if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
         let next = self.pending_configuration();

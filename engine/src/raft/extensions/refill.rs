@@ -104,7 +104,7 @@ impl Group {
     /// 1. The replica has lost its state, or has just been a witness, which stores no data.
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
-    pub(in crate::raft) fn would_remove_last_state(&self, last: Index) -> bool {
+    pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
         let lacks_data = self.log.is_state_missing() || self.is_witness || will_be_witness;

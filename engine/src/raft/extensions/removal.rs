@@ -54,11 +54,11 @@ const MEMBERSHIP_REQUEST_TIMEOUTS: u32 = 3;
 
 /// Whether the peer that has sent a report has all entries that this replica knows to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum Coverage {
+pub(in crate::raft) enum PeerLog {
     /// The summary of the peer's log, which the report includes, shows that it has them.
-    Proven,
+    HasCommittedEntries,
     /// The peer may lack some of them.
-    Unknown,
+    MayLackCommittedEntries,
 }
 
 /// The removal notices that a replica has accepted.
@@ -67,7 +67,7 @@ pub(in crate::raft) struct RemovalNotices {
     /// The newest reported membership that lacks this replica.
     newest: Membership,
     /// The peers that have reported `newest`.
-    pub(in crate::raft) reported: BTreeMap<NodeId, Coverage>,
+    pub(in crate::raft) reported: BTreeMap<NodeId, PeerLog>,
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
     /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
@@ -94,7 +94,7 @@ impl RemovalNotices {
         self.has_quorum_of(|_| true)
     }
 
-    fn has_quorum_of(&self, counts: impl Fn(Coverage) -> bool) -> bool {
+    fn has_quorum_of(&self, counts: impl Fn(PeerLog) -> bool) -> bool {
         let has_reported = |id| self.reported.get(&id).copied().map(&counts);
         joint_vote(self.newest.configuration().halves(), has_reported) == VoteResult::Won
     }
@@ -145,7 +145,7 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             // A failing peer's last `WakeUp` is handled here too. The sender must therefore respond to another heartbeat before an
             // idle group may stop its heartbeats (`quiescence.rs`).
-            leader.reads.clear_echo(from);
+            leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
             self.send_report(from, Rpc::RemovalNotice);
@@ -179,7 +179,7 @@ impl Group {
         term: Term,
         membership: &Membership,
         applied: Index,
-        peer_log: Coverage,
+        peer_log: PeerLog,
     ) {
         let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
         // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
@@ -199,7 +199,7 @@ impl Group {
             self.learn_addresses(membership);
         }
         // A member also ignores a report of the membership that it has itself applied, because that membership includes it.
-        let is_outdated = if self.is_non_member() || self.is_uncounted() {
+        let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
             membership.index < self.membership.index
         } else {
             membership.index <= self.membership.index
@@ -211,7 +211,7 @@ impl Group {
             is_valid && (is_other_incarnation || !configuration.contains(self.node));
         // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
         let replaces_old_incarnation =
-            is_other_incarnation && self.is_joining() && !self.is_uncounted();
+            is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         let is_joining_again = self.wants_to_join() && !self.is_lost() && !replaces_old_incarnation;
         // The sender may not have applied this replica's addition yet.
         let sender_is_behind = self.is_joining()
@@ -283,16 +283,18 @@ impl Group {
                 && self.term() > Term::ZERO
                 && recovery_count(notices.term) != recovery_count(self.term());
         }
-        let leaves_on_own_initiative = self.is_lost() || self.uncounted_in().is_some();
+        let leaves_on_own_initiative =
+            self.is_lost() || self.report_of_other_incarnation().is_some();
         recovery_count(notices.term) != recovery_count(self.log.last_term())
-            || (leaves_on_own_initiative && !notices.has_quorum_of(|it| it == Coverage::Proven))
+            || (leaves_on_own_initiative
+                && !notices.has_quorum_of(|it| it == PeerLog::HasCommittedEntries))
     }
 
     /// Requests the replica's deletion once a quorum has reported the removal. A replica with another incarnation than the recorded
     /// one only steps down here, because its node deletes it when it rejoins.
     fn maybe_finish_removal(&mut self) {
-        if self.uncounted_in().is_some() {
-            return self.on_uncounted();
+        if self.report_of_other_incarnation().is_some() {
+            return self.end_campaign_or_leadership();
         }
         let notices = self.lifecycle.removal_notices();
         let Some(notices) = notices.filter(|notices| notices.has_quorum()) else {

@@ -60,7 +60,7 @@ impl Disk {
             random: 7,
         };
         disk.membership = disk.membership.with_history_summary(HistorySummary {
-            lineage: Lineage::default().continued(founding, Index::ZERO),
+            lineage: Lineage::default().with_new_mark(founding, Index::ZERO),
             ..HistorySummary::default()
         });
         disk

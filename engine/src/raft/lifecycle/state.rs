@@ -96,7 +96,7 @@ impl Lifecycle {
     }
 
     /// Records an index that a leader has reported to a joining replica.
-    pub(in crate::raft) fn on_leader_commit(&mut self, index: Index) {
+    pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
             awaiting.leader_commit = Some(index).max(awaiting.leader_commit);
         }

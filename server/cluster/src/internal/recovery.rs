@@ -128,7 +128,7 @@ pub enum Next {
     /// 1. The founder stores the new generation and fails before any other node has it.
     /// 2. The other nodes recover with a lower generation, and run for months.
     /// 3. The founder returns, and its outdated records win.
-    Found(Records, Vec<NodeId>),
+    CreateDirectory(Records, Vec<NodeId>),
 }
 
 impl Recovery {
@@ -216,7 +216,7 @@ impl Recovery {
         let others = survivors
             .filter_map(|node| NodeId::new(node.node_id))
             .filter(|node| *node != self.founder);
-        Ok(Next::Found(
+        Ok(Next::CreateDirectory(
             founding::recover(self.newest.clone(), self.founder.get(), &self.lost),
             others.collect(),
         ))

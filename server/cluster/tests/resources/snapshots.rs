@@ -91,7 +91,7 @@ impl World {
         drop(older);
         let account = &self.nodes[&id].volume.account;
         account.measure();
-        if let Some((file, claim)) = written.filter(|_| account.settle(group)) {
+        if let Some((file, claim)) = written.filter(|_| account.end_loans(group)) {
             self.replica(id, group).fallback = Some(Fallback {
                 _file: file,
                 _claim: claim,

@@ -83,7 +83,7 @@ impl Volume {
     pub fn tend_spares(&mut self) -> bool {
         let segment_bytes = self.account.measure().scale(SEGMENT_BYTES);
         let before = self.spares.bytes();
-        if self.account.wants_spares(&mut self.refusals) {
+        if self.account.should_free_space(&mut self.refusals) {
             self.spares.resize(0);
         } else if before < MOST_SPARES * segment_bytes
             && self.account.fits(Priority::Spare, segment_bytes)

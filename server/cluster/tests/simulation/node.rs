@@ -340,7 +340,7 @@ impl World {
             Action::TransferLeadership(heir) => ShardInput::TransferLeadership(group, heir),
             Action::Publish(update) => return node.updates.extend([(group, update)]),
             Action::Stop => {
-                node.engine.shard.cast_out(group);
+                node.engine.shard.stop_replica_for_export(group);
                 return self.judge.on_stop(id, group);
             }
             Action::SetAside => {

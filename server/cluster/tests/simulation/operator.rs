@@ -308,7 +308,7 @@ impl World {
                         ..Description::default()
                     }),
                 ),
-                Ok(Next::Found(records, survivors)) => break (records, survivors),
+                Ok(Next::CreateDirectory(records, survivors)) => break (records, survivors),
                 Err(status) => return self.trace(format_args!("node {at}: {}", status.message())),
             }
         };

@@ -81,7 +81,7 @@ impl Admin for AdminService {
     ) -> Reply<MakeSnapshotResponse> {
         let group = convert::group_id(request.into_inner().group_id)?;
         // The status's field `snapshot` is the log index of the latest snapshot.
-        let index = self.0.snapshot_of(group).await?.snapshot.0;
+        let index = self.0.take_snapshot(group).await?.snapshot.0;
         Ok(Response::new(MakeSnapshotResponse { index }))
     }
 
@@ -170,7 +170,7 @@ impl Admin for AdminService {
     /// Starts a group from the uploaded snapshot file.
     async fn import(&self, request: Request<Streaming<ImportRequest>>) -> Reply<ImportResponse> {
         self.0
-            .copy_in(request.into_inner())
+            .import_snapshot(request.into_inner())
             .await
             .map(Response::new)
     }

@@ -71,12 +71,12 @@ async fn authorize(
                 || (method.is_export() && gate.is_certified_root(head))
                 || (method.is_recovery() && !gate.backend().has_leader(group))
         };
-        if let Some(group) = gate.mode().guarding_group()
+        if let Some(group) = gate.mode().node_auth_group()
             && !skips_catch_up(group)
         {
             gate.check_role(head.extensions(), role)?;
-            if gate.is_opening() {
-                gate.opened().await;
+            if gate.is_starting_up() {
+                gate.startup_complete().await;
             }
             gate.backend().catch_up(group).await?; // the check below must see the group's latest access rules
         }

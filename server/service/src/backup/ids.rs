@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::Shipper;
-use crate::cluster::used_ids::{UsedIds, skip_blindly};
+use crate::cluster::used_ids::{UsedIds, skip_random_count};
 use crate::groups::{Backend, NodeParts};
 
 /// How long the creation of the first group waits for a listing of the bucket.
@@ -72,7 +72,7 @@ impl UsedIds for Shipper {
             let mut unused = next.max(state.unused.unwrap_or(0));
             if std::mem::take(&mut state.was_unexpectedly_empty) || state.unused.is_none() {
                 // The bucket gives no reliable answer, so a large random number of ids is skipped.
-                unused = skip_blindly(unused);
+                unused = skip_random_count(unused);
             }
             *state.unused.insert(unused)
         })

@@ -288,7 +288,7 @@ impl Agent {
     }
 
     /// Creates a directory that has only this node, unless the node is enrolled.
-    pub async fn found_alone(&self, request: &InitRequest) -> Result<(), Status> {
+    pub async fn create_single_node_directory(&self, request: &InitRequest) -> Result<(), Status> {
         self.persist_incarnation().await?;
         let own = with_missing_addresses(self.own_record(), &self.own_address(&request.host)?);
         let directory_id = rand::random();

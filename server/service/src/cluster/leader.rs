@@ -188,13 +188,18 @@ impl Leader {
     /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn take_report(&self, report: ReportRequest) -> u64 {
         // `position` returns the version of the records.
-        let (senders_version, is_urgent) = (position(&report.copy.unwrap_or_default()), report.is_urgent);
+        let (senders_version, is_urgent) =
+            (position(&report.copy.unwrap_or_default()), report.is_urgent);
         let needs_round = self.core.lock().on_report(report);
         if needs_round {
             self.round_requested.notify_one();
         }
         if !is_urgent {
-            let has_newer_records = || self.agent.cluster().is_ok_and(|own| position(&own) > senders_version);
+            let has_newer_records = || {
+                self.agent
+                    .cluster()
+                    .is_ok_and(|own| position(&own) > senders_version)
+            };
             drop(timeout(LONG_POLL_TIME, self.agent.wait_until(has_newer_records)).await);
         }
         self.confirm_if_paused().await.map_or(0, |term| term.0)
@@ -347,7 +352,11 @@ impl Leader {
     }
 
     /// Records new groups, and waits until their nodes have started them.
-    async fn create_groups(self: &Arc<Self>, order: &Order, names: &[String]) -> Result<Changed, Status> {
+    async fn create_groups(
+        self: &Arc<Self>,
+        order: &Order,
+        names: &[String],
+    ) -> Result<Changed, Status> {
         let mut changed = self.write_order(order).await?;
         let records = self.agent.records();
         for name in names {
@@ -373,7 +382,9 @@ impl Leader {
         // The search claims each node under this id for a few seconds, so that no other directory adopts it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
         let descriptions = self.agent.find_nodes(Vec::new(), &request, claim).await?;
-        let adoption = self.agent.check_adoptable(&descriptions, request.is_dry_run)?;
+        let adoption = self
+            .agent
+            .check_adoptable(&descriptions, request.is_dry_run)?;
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;

@@ -74,7 +74,7 @@ pub(crate) struct Agent {
     update_queued: Notify,
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
-    /// The start time and the result of the last read barrier. Concurrent callers of [`Self::confirm`] share it.
+    /// The start time and the result of the last read barrier. Concurrent callers of [`Self::await_current_records`] share it.
     last_barrier: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
@@ -262,7 +262,7 @@ impl Agent {
 
     /// Waits until the local copy has every change that was acknowledged before the call.
     /// Concurrent callers share one read barrier.
-    pub async fn confirm(&self) -> Result<(), Status> {
+    pub async fn await_current_records(&self) -> Result<(), Status> {
         let called_at = Instant::now();
         let mut last_barrier = self.last_barrier.lock().await;
         if let Some((_, result)) = last_barrier

@@ -61,7 +61,8 @@ impl Agent {
         let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
         let others = nodes.iter().filter(|node| node.node_id != self.id());
         let descriptions =
-            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, NO_CLAIM)))).await;
+            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, NO_CLAIM))))
+                .await;
         let mut descriptions = descriptions.into_iter().flatten().flatten();
         descriptions.any(|description| description.hears_leader).then(|| {
             refused("other nodes hear the directory's leader, and this node does not: repair the network")
@@ -97,8 +98,10 @@ impl Agent {
                     recovery.on_copy(&node, self.fetch_records(&node, claim).await);
                 }
                 // A node that was declared lost is asked without a claim, to confirm that it does not respond.
-                Next::Probe(node) => recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await),
-                Next::Found(records, survivors) => break (records, survivors),
+                Next::Probe(node) => {
+                    recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await)
+                }
+                Next::CreateDirectory(records, survivors) => break (records, survivors),
             }
         };
         // The survivors store the new records before this node does.

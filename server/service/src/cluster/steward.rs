@@ -194,7 +194,7 @@ impl Agent {
             Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
             Action::Publish(update) => self.queue_update(group, update),
             // The replica stops, and keeps its data.
-            Action::Stop => host.cast_out(group),
+            Action::Stop => host.stop_replica_for_export(group),
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::SetAside => {
                 self.export_outcast(group).await?;

@@ -27,7 +27,7 @@ pub(crate) trait UsedIds: Send + Sync {
 }
 
 /// Returns `next` plus a large random number. The directory is unlikely to have reached that id before a rollback.
-pub(crate) fn skip_blindly(next: u32) -> u32 {
+pub(crate) fn skip_random_count(next: u32) -> u32 {
     next.saturating_add(rand::random_range(RANDOM_SKIP_RANGE))
 }
 
@@ -37,7 +37,7 @@ struct RandomSkip(OnceLock<u32>);
 
 impl UsedIds for RandomSkip {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
-        Box::pin(async move { *self.0.get_or_init(|| skip_blindly(next)) })
+        Box::pin(async move { *self.0.get_or_init(|| skip_random_count(next)) })
     }
 }
 

@@ -28,13 +28,13 @@ impl Mode {
     }
 
     /// Returns the group whose etcd users also control access to the node's own services. `None` if node-level roles control it.
-    pub fn guarding_group(&self) -> Option<GroupId> {
+    pub fn node_auth_group(&self) -> Option<GroupId> {
         self.sole_group()
     }
 
     /// Whether a group's user `root` is the node's operator, and so may change members and export without a quorum.
     pub fn is_root_operator(&self) -> bool {
-        self.guarding_group().is_some()
+        self.node_auth_group().is_some()
     }
 
     /// Whether a group's users may log in with a password. Only then does the node issue and accept their tokens.

@@ -426,7 +426,7 @@ impl Reporter {
             }
             Action::Snapshot(request) => {
                 let group = convert::group_id(request.group_id)?;
-                let index = self.operations.snapshot_of(group).await?.snapshot.0;
+                let index = self.operations.take_snapshot(group).await?.snapshot.0;
                 format!("The snapshot covers the log up to entry {index}.")
             }
             Action::Transfer(request) => {

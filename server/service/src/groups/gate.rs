@@ -62,11 +62,11 @@ pub struct Gate<B> {
     /// The node's rate limits, concurrency limits and memory budgets.
     pub(crate) admission: Arc<Admission>,
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
-    pub(crate) lock_queues: Arc<ConcurrencyLimit<(GroupId, u64)>>,
+    pub(crate) wait_queue_permits: Arc<ConcurrencyLimit<(GroupId, u64)>>,
     /// Wakes waiting streams while their group is out of service.
     outages: Arc<OutageMonitor>,
     /// Set when a node that acts as an etcd member has caught up with its group for the first time since its start.
-    opened: Arc<tokio::sync::OnceCell<()>>,
+    startup_complete: Arc<tokio::sync::OnceCell<()>>,
 }
 
 impl<B> Clone for Gate<B> {
@@ -75,9 +75,9 @@ impl<B> Clone for Gate<B> {
             backend: Arc::clone(&self.backend),
             chosen: self.chosen.clone(),
             admission: Arc::clone(&self.admission),
-            lock_queues: Arc::clone(&self.lock_queues),
+            wait_queue_permits: Arc::clone(&self.wait_queue_permits),
             outages: Arc::clone(&self.outages),
-            opened: Arc::clone(&self.opened),
+            startup_complete: Arc::clone(&self.startup_complete),
         }
     }
 }
@@ -106,9 +106,9 @@ impl<B: Backend> Gate<B> {
             backend,
             chosen: None,
             admission: Admission::new(limits, settings),
-            lock_queues: Arc::new(ConcurrencyLimit::new(1)),
+            wait_queue_permits: Arc::new(ConcurrencyLimit::new(1)),
             outages: Arc::default(),
-            opened: Arc::default(),
+            startup_complete: Arc::default(),
         }
     }
 
@@ -543,11 +543,11 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
-        self.read_on(Lane::Background, group, from, read).await
+        self.read_in_lane(Lane::Background, group, from, read).await
     }
 
     /// As [`Self::read_counted`], in the lane of a request's permit.
-    pub(crate) async fn read_on<T: Send + 'static>(
+    pub(crate) async fn read_in_lane<T: Send + 'static>(
         &self,
         lane: Lane,
         group: GroupId,

@@ -19,9 +19,9 @@ use super::records::now;
 use crate::error::BackendError;
 
 /// The time between two checks of the groups that have waiting clients.
-pub const LOOK_PERIOD: Duration = Duration::from_secs(1);
+pub const OUTAGE_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often in a [`LOOK_PERIOD`] the task checks whether the whole node has become unhealthy.
+/// How often in a [`OUTAGE_CHECK_PERIOD`] the task checks whether the whole node has become unhealthy.
 const NODE_CHECKS_PER_PERIOD: u32 = 5;
 
 /// Returns the error that ends a stream at once, because this node has just become unhealthy or been cut off.
@@ -64,7 +64,7 @@ impl Alarm {
 }
 
 impl OutageMonitor {
-    /// Returns a signal that fires in each [`LOOK_PERIOD`] while the group is out of service.
+    /// Returns a signal that fires in each [`OUTAGE_CHECK_PERIOD`] while the group is out of service.
     /// It also fires once when the group is back, or its name has changed.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut state = this.0.lock();
@@ -81,7 +81,7 @@ impl OutageMonitor {
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
         for check in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
-            sleep(LOOK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
+            sleep(OUTAGE_CHECK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
             let Some(backend) = backend.upgrade() else {
                 return;
             };

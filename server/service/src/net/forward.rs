@@ -169,9 +169,9 @@ impl Forwarder {
         let gate = self
             .node
             .gate
-            .is_opening()
+            .is_starting_up()
             .then(|| self.node.gate.clone())?;
-        Some(async move { gate.opened().await })
+        Some(async move { gate.startup_complete().await })
     }
 
     /// Returns a future that completes when the tenant credentials in `certificate` are revoked. The connection must then be
@@ -213,7 +213,7 @@ impl Forwarder {
                 }
                 ForwardTarget::Unknown => {
                     // Bring the local copy of the records up to date, and route again.
-                    self.agent.confirm().await?;
+                    self.agent.await_current_records().await?;
                     are_records_current = true;
                 }
                 // The local replica has caught up meanwhile, so route again.

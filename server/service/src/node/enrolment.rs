@@ -108,7 +108,7 @@ pub(super) async fn enrol_and_sync(
         // If this node has accepted an operator's request to create the cluster, it now creates ("founds") the directory.
         if let Some(request) = files.accepted()? {
             agent
-                .found_alone(&request)
+                .create_single_node_directory(&request)
                 .await
                 .map_err(|status| refused(&status))?;
         }

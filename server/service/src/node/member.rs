@@ -151,7 +151,7 @@ impl Node {
     pub async fn serving(&self) {
         let gate = &self.parts.gate;
         // This waits until the member has caught up once.
-        gate.opened().await;
+        gate.startup_complete().await;
         // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one. The
         // argument `true` selects a serializable read barrier.
         let replaced = async {

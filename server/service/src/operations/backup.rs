@@ -88,8 +88,8 @@ impl Operations {
         let (index, is_confirmed) = if may_be_stale && has_stopped {
             (status.commit, false)
         } else if may_be_stale {
-            // `copy_point` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
-            let point = self.node.gate.copy_point(group).await?;
+            // `export_barrier` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
+            let point = self.node.gate.export_barrier(group).await?;
             (point.index, point.is_confirmed)
         } else {
             let read = self.node.host.read_index(group).await;
@@ -97,14 +97,14 @@ impl Operations {
             (index, true)
         };
         Ok(Export {
-            parts: self.copy_out(group, index)?,
+            parts: self.stream_snapshot(group, index)?,
             is_confirmed,
             is_corrupt: self.node.gate.is_corrupt(group).await,
         })
     }
 
     /// Streams a group as a snapshot file. The state must have applied at least entry `needed`.
-    pub fn copy_out(
+    pub fn stream_snapshot(
         &self,
         group: GroupId,
         needed: Index,
@@ -163,7 +163,7 @@ impl Operations {
     }
 
     /// Starts a group from an uploaded snapshot file.
-    pub async fn copy_in(
+    pub async fn import_snapshot(
         &self,
         mut parts: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {

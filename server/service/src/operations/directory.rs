@@ -38,8 +38,8 @@ impl Operations {
     ) -> Result<ListGroupsResponse, Status> {
         // Fails if this node has not joined a directory.
         self.agent.cluster()?;
-        // `confirm` waits until the local copy (the catalog) has all acknowledged changes.
-        let confirmed = self.agent.confirm().await;
+        // `await_current_records` waits until the local copy (the catalog) has all acknowledged changes.
+        let confirmed = self.agent.await_current_records().await;
         let catalog = self.node.gate.backend().catalog();
         // A copy that may be stale cannot prove that a group does not exist.
         let find = |group: &String| match (catalog.find(group), &confirmed) {

@@ -12,7 +12,7 @@ use crate::groups::convert;
 
 impl Operations {
     /// Takes a snapshot of the group's applied state, unless the last snapshot covers it.
-    pub async fn snapshot_of(&self, group: GroupId) -> Result<GroupStatus, Status> {
+    pub async fn take_snapshot(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let status = self.group(group).await?;
         // A witness is a voter that stores no data.
         if status.member_role == Some(MemberRole::Witness) {
@@ -35,7 +35,7 @@ impl Operations {
         let last_compacted = if status.member_role == Some(MemberRole::Witness) {
             status.applied
         } else {
-            self.snapshot_of(group).await?.snapshot
+            self.take_snapshot(group).await?.snapshot
         };
         let request = || self.node.host.compact(group, last_compacted);
         let status = self

@@ -16,7 +16,7 @@ pub(crate) async fn report(host: Arc<Host<KvMachine>>) {
     loop {
         tokio::time::sleep(PERIOD).await;
         // The groups whose snapshot cannot proceed until the disk has more free space.
-        let waiting = host.peer_budget().waiting_for_room();
+        let waiting = host.peer_budget().groups_waiting_for_space();
         let machine = host.machine();
         let largest = waiting.iter().map(|&group| machine.bytes_now(group)).max();
         match largest {

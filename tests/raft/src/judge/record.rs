@@ -64,7 +64,7 @@ impl View {
             commit: log.commit(),
             applied: log.applied(),
             membership: raft.membership().index,
-            uncounted: raft.told_uncounted(),
+            uncounted: raft.reported_uncounted_index(),
         }
     }
 }

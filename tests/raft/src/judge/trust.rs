@@ -99,7 +99,7 @@ impl Judge {
     /// Checks the last account, if it has added to the replica's belief in its removal. `own` is the replica before that
     /// account, which may have released waiting appends afterwards.
     pub(super) fn check_belief(&mut self, node: Node, raft: &Group, own: View) -> Verdict {
-        let (trust, removal) = (&mut self.trust[node], raft.believed_removal());
+        let (trust, removal) = (&mut self.trust[node], raft.reported_removal());
         let before = std::mem::replace(&mut trust.removal, removal);
         let Some((index, _)) = removal.filter(|_| removal != before) else {
             return Ok(());

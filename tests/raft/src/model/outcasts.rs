@@ -30,7 +30,7 @@ impl World {
     /// The export has each committed entry of this disk.
     pub(super) fn check_export(&self, node: Node) -> Verdict {
         let (copy, mut process) = self.copy_of(node)?;
-        process.shard().cast_out(self.setup.group());
+        process.shard().stop_replica_for_export(self.setup.group());
         finish_work(&mut process);
         let applied = copy.storage.contents().state.applied;
         self.judge.check_export(&self.replicas[node], applied)

@@ -333,7 +333,7 @@ impl Node {
         for shard in &mut shards {
             shard.supervise(Arc::clone(&supervision));
         }
-        Shard::form_node(&mut shards);
+        Shard::share_leader_balance(&mut shards);
         let stored = log.take_stored_groups();
         for group in &stored {
             let description = Description::decode(&group.meta).expect("as it was encoded");

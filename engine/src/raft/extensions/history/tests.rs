@@ -29,7 +29,7 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
             previous: Term(term - 1),
             random,
         };
-        let lineage = lineage.continued(mark, mark.first.prev());
+        let lineage = lineage.with_new_mark(mark, mark.first.prev());
         lineage.pruned(mark.first).unwrap_or(lineage)
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());

@@ -65,7 +65,10 @@ fn after_reports(incarnations: [u64; 3]) -> Group {
 fn a_second_founding_does_not_displace_a_replica() {
     let replica = after_reports([11, 21, 31]);
     assert_eq!(replica.rejoin_member(), None);
-    assert!(!replica.is_uncounted(), "it still votes in its own history");
+    assert!(
+        !replica.group_has_other_incarnation(),
+        "it still votes in its own history"
+    );
 }
 
 #[test]

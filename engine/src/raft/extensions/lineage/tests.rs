@@ -9,7 +9,7 @@ fn summary(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> HistorySummary {
             previous: lineage.marks.last().map_or(Term::ZERO, |mark| mark.term),
             random,
         };
-        lineage.continued(mark, Index(commit.0))
+        lineage.with_new_mark(mark, Index(commit.0))
     };
     HistorySummary {
         lineage: marks.iter().fold(Lineage::default(), add),
@@ -45,12 +45,12 @@ fn marks_tell_histories_on_the_same_disks_apart() {
         (vec![first], (9, 1), Relation::Same),
         (vec![first, second, (4, 21, 9)], (30, 4), Relation::Same),
         (vec![first, (2, 5, 9)], (4, 1), Relation::Same), // a deposed leader's tail
-        (vec![first], (10, 1), Relation::Branch),
-        (vec![first, (3, 10, 9)], (30, 3), Relation::Branch),
-        (vec![first, (4, 10, 9)], (900, 4), Relation::Branch),
-        (vec![first, second, (4, 20, 9)], (30, 4), Relation::Branch),
-        (vec![first, (4, 25, 9)], (30, 4), Relation::Branch), // term 1 has more entries here
-        (vec![(2, 1, 9)], (30, 2), Relation::Foreign),
+        (vec![first], (10, 1), Relation::Diverged),
+        (vec![first, (3, 10, 9)], (30, 3), Relation::Diverged),
+        (vec![first, (4, 10, 9)], (900, 4), Relation::Diverged),
+        (vec![first, second, (4, 20, 9)], (30, 4), Relation::Diverged),
+        (vec![first, (4, 25, 9)], (30, 4), Relation::Diverged), // term 1 has more entries here
+        (vec![(2, 1, 9)], (30, 2), Relation::FoundedTwice),
     ] {
         let other = summary(&marks, commit);
         let (one, other) = (
@@ -74,7 +74,7 @@ fn leaders_that_commit_nothing_do_not_hide_a_branch() {
         let branch: Vec<_> = common.chain([(term, term, 8)]).collect();
         let rival = summary(&branch, (term, term));
         let found = evidence(&rival, 10, &[10, 20]).relation_to(&evidence(&own, 20, &[10, 20]));
-        assert_eq!(found, Relation::Branch, "{term}");
+        assert_eq!(found, Relation::Diverged, "{term}");
     }
 }
 
@@ -86,11 +86,11 @@ fn incarnations_protect_a_group_of_an_earlier_release() {
     for (other, node_incarnation, recorded_incarnations, want) in [
         (&old, 11, &[11, 21, 30][..], Relation::Same),
         (&old, 10, &[], Relation::Same),
-        (&old, 11, &[11, 21, 31], Relation::Foreign),
-        (&new, 11, &[11, 21], Relation::Foreign),
-        (&new, 40, &[40, 50], Relation::Foreign),
-        (&new, 40, &[], Relation::Foreign),
-        (&uncommitted, 11, &[], Relation::Unproven),
+        (&old, 11, &[11, 21, 31], Relation::FoundedTwice),
+        (&new, 11, &[11, 21], Relation::FoundedTwice),
+        (&new, 40, &[40, 50], Relation::FoundedTwice),
+        (&new, 40, &[], Relation::FoundedTwice),
+        (&uncommitted, 11, &[], Relation::UncommittedFounding),
     ] {
         let found = own.relation_to(&evidence(other, node_incarnation, recorded_incarnations));
         assert_eq!(

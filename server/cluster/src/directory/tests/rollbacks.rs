@@ -128,7 +128,7 @@ fn a_recovery_takes_the_newest_copy_unless_a_survivor_hears_a_leader() {
             recovery.on_copy(&node(id, 7), Some(answer));
         }
         let revision = recovery.next().ok().map(|next| match next {
-            Next::Found(records, _) => records.cluster.unwrap().revision,
+            Next::CreateDirectory(records, _) => records.cluster.unwrap().revision,
             next => panic!("{next:?}"),
         });
         assert_eq!(revision, want);

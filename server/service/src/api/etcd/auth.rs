@@ -161,7 +161,11 @@ impl<B: Backend> Auth for AuthService<B> {
         request: Request<AuthenticateRequest>,
     ) -> Reply<AuthenticateResponse> {
         let group = self.gate.group(&request)?;
-        let read_index = self.gate.for_call(&request)?.barrier(group, LINEARIZABLE).await?;
+        let read_index = self
+            .gate
+            .for_call(&request)?
+            .barrier(group, LINEARIZABLE)
+            .await?;
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
             // This node does not accept passwords. The error depends on whether the group has authentication enabled.

@@ -119,7 +119,7 @@ impl<B: Backend> KvService<B> {
                 .await?;
             // The revision is fixed by now, so a serializable barrier suffices.
             let read_index = self.wait_to_read(&mut permit, group, SERIALIZABLE).await?;
-            let read = self.gate.read_on(
+            let read = self.gate.read_in_lane(
                 permit.lane,
                 group,
                 &credentials,
@@ -138,8 +138,11 @@ impl<B: Backend> KvService<B> {
             permit.succeed(kvs.iter().map(Message::encoded_len).sum());
             // `rest` is the request for the remaining keys, if there are any.
             let Some(rest) = rest else {
-                sink.send(stream_message(RangeResponse { kvs, ..final_part }), reservation)
-                    .await;
+                sink.send(
+                    stream_message(RangeResponse { kvs, ..final_part }),
+                    reservation,
+                )
+                .await;
                 return Ok(());
             };
             request = rest;
@@ -178,7 +181,9 @@ impl<B: Backend> KvService<B> {
                 request.key.len() + request.range_end.len(),
             )
             .await?;
-        let read_index = self.wait_to_read(&mut permit, group, is_serializable).await?;
+        let read_index = self
+            .wait_to_read(&mut permit, group, is_serializable)
+            .await?;
         // `range_now` returns `None` instead of blocking. `answers` is the memory budget for responses.
         let from_memory =
             self.gate
@@ -191,7 +196,7 @@ impl<B: Backend> KvService<B> {
             (response, reservation)
         } else {
             let request = request.clone();
-            let read = self.gate.read_on(
+            let read = self.gate.read_in_lane(
                 permit.lane,
                 group,
                 credentials,
@@ -255,7 +260,9 @@ impl<B: Backend> KvService<B> {
             .gate
             .ticket(group, credentials, Kind::Scan, txn_bytes(request))
             .await?;
-        let read_index = self.wait_to_read(&mut permit, group, is_serializable).await?;
+        let read_index = self
+            .wait_to_read(&mut permit, group, is_serializable)
+            .await?;
         // Refuse a transaction that would visit too many keys. `reach` lists its key ranges, and `work` checks their size.
         if let Some(reach) = self
             .gate
@@ -266,7 +273,7 @@ impl<B: Backend> KvService<B> {
             self.gate.work(group, &reach).await?;
         }
         let request = request.clone();
-        let result = self.gate.read_on(
+        let result = self.gate.read_in_lane(
             permit.lane,
             group,
             credentials,
@@ -394,7 +401,10 @@ fn split_into_parts(mut full_response: RangeResponse) -> impl Iterator<Item = Ra
         let other_fields = final_part
             .take_if(|_| kvs.peek().is_none())
             .unwrap_or_default();
-        Some(RangeResponse { kvs: part, ..other_fields })
+        Some(RangeResponse {
+            kvs: part,
+            ..other_fields
+        })
     })
 }
 

@@ -108,7 +108,8 @@ impl<B: Backend> MaintenanceService<B> {
     /// Waits until this replica has applied all acknowledged writes. Without a quorum, the local state is used.
     async fn catch_up(&self, group: GroupId) -> Result<(), Status> {
         // `barrier` waits until the replica can serve a read of the given consistency.
-        if !self.gate.backend().has_leader(group) || self.gate.barrier(group, LINEARIZABLE).await.is_err()
+        if !self.gate.backend().has_leader(group)
+            || self.gate.barrier(group, LINEARIZABLE).await.is_err()
         {
             self.gate.barrier(group, SERIALIZABLE).await?;
         }
@@ -273,7 +274,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .is_ok());
         // The log index that the snapshot must include. For an operator, the local state suffices if the group has no leader.
         let index = if is_operator {
-            gate.copy_point(group).await?.index
+            gate.export_barrier(group).await?.index
         } else {
             gate.barrier(group, LINEARIZABLE).await?
         };
@@ -283,17 +284,20 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }
         // Each part of the snapshot counts against the rate limit that the group (tenant) has for background work.
         let tenant = self.gate.tenant(group);
-        let rate_limited_parts = self.operations.copy_out(group, index)?.then(move |part| {
-            let tenant = Arc::clone(&tenant);
-            async move {
-                tenant.bucket.wait(Lane::Background).await;
-                part.inspect(|part| {
-                    tenant
-                        .bucket
-                        .charge(Lane::Background, Cost::of_answer(part.blob.len()));
-                })
-            }
-        });
+        let rate_limited_parts = self
+            .operations
+            .stream_snapshot(group, index)?
+            .then(move |part| {
+                let tenant = Arc::clone(&tenant);
+                async move {
+                    tenant.bucket.wait(Lane::Background).await;
+                    part.inspect(|part| {
+                        tenant
+                            .bucket
+                            .charge(Lane::Background, Cost::of_answer(part.blob.len()));
+                    })
+                }
+            });
         Ok(Response::new(Box::pin(rate_limited_parts)))
     }
 

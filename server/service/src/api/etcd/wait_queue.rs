@@ -31,7 +31,7 @@ use crate::admission::{Cost, PendingCost};
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::outage::LOOK_PERIOD;
+use crate::groups::outage::OUTAGE_CHECK_PERIOD;
 
 /// The delay before a read is retried if the group's state was being modified.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -100,7 +100,11 @@ impl<B: Backend> WaitQueue<B> {
         });
         // Only one call on this node may join or leave with a given key at a time. Otherwise an earlier, cancelled call could
         // delete the entry that this call has just found.
-        let permit = self.gate.lock_queues.take(self.permit_id(&entry)).await;
+        let permit = self
+            .gate
+            .wait_queue_permits
+            .take(self.permit_id(&entry))
+            .await;
         // A proposal cannot be withdrawn, so it runs in a task that outlives a cancelled call. The task's `Waiter` is then dropped,
         // which leaves the queue. `cancellation.closed()` completes when this call is dropped.
         let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
@@ -221,7 +225,8 @@ impl<B: Backend> WaitQueue<B> {
             match condition(backend.machine()) {
                 Some(true) => {
                     // The timeout makes the loop check again even without a notification.
-                    let changed = tokio::time::timeout(LOOK_PERIOD, revisions.changed()).await;
+                    let changed =
+                        tokio::time::timeout(OUTAGE_CHECK_PERIOD, revisions.changed()).await;
                     changed.unwrap_or(Ok(())).map_err(group_removed)?;
                 }
                 Some(false) => return Ok(()),
@@ -232,9 +237,7 @@ impl<B: Backend> WaitQueue<B> {
 
     /// Returns the response header and the holder's entry, which is the oldest in the queue.
     pub async fn first(&self) -> Result<(ResponseHeader, Option<KeyValue>), Status> {
-        let found = self
-            .read(self.one_entry_request(SortOrder::Ascend))
-            .await?;
+        let found = self.read(self.one_entry_request(SortOrder::Ascend)).await?;
         Ok((
             found.header.unwrap_or_default(),
             found.kvs.into_iter().next(),
@@ -319,11 +322,13 @@ impl<B: Backend> WaitQueue<B> {
         let group = self.group;
         // Wait until this replica has applied all committed entries.
         let read_index = self.gate.barrier(group, LINEARIZABLE).await?;
-        let read =
-            self.gate
-                .read_counted(group, &self.credentials, move |machine, credentials, should_continue| {
-                    machine.range_while(group, read_index, credentials, &request, should_continue)
-                });
+        let read = self.gate.read_counted(
+            group,
+            &self.credentials,
+            move |machine, credentials, should_continue| {
+                machine.range_while(group, read_index, credentials, &request, should_continue)
+            },
+        );
         let (mut response, _) = read.await?;
         // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut response.header);
@@ -433,12 +438,12 @@ impl<B: Backend> Drop for Waiter<B> {
         let permit = self
             .permit
             .take()
-            .or_else(|| queue.gate.lock_queues.try_take(id));
+            .or_else(|| queue.gate.wait_queue_permits.try_take(id));
         tokio::spawn(async move {
             let _reservation = reservation;
             let _permit = match permit {
                 Some(permit) => permit,
-                None => queue.gate.lock_queues.take(id).await,
+                None => queue.gate.wait_queue_permits.take(id).await,
             };
             for _ in 0..LEAVE_ATTEMPTS {
                 match queue.leave(&entry).await {

@@ -93,7 +93,7 @@ impl<B: Backend> WatchService<B> {
         // if this node can no longer serve the group (`evicted`).
         let readiness = tokio::select! {
             biased;
-            readiness = binding.gate.barrier_if_led(group, SERIALIZABLE) => readiness,
+            readiness = binding.gate.barrier_unless_leaderless(group, SERIALIZABLE) => readiness,
             status = binding.gate.evicted(group) => Err(status),
         };
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));

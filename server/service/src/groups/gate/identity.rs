@@ -245,7 +245,7 @@ Status::invalid_argument(format!(
 
     /// Returns a client's role on the node.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
-        if let Some(group) = self.mode().guarding_group() {
+        if let Some(group) = self.mode().node_auth_group() {
             // The node acts as an etcd member. Its own services follow the group's authentication rules, because a client could
             // otherwise use them to bypass those rules.
             let is_root = self

@@ -20,7 +20,7 @@ use crate::groups::outage::Outage;
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 /// The log index up to which an export (a copy of a group) must contain all writes.
-pub(crate) struct CopyPoint {
+pub(crate) struct ExportBarrier {
     pub index: Index,
     /// Whether a quorum has confirmed that no acknowledged write is newer.
     pub is_confirmed: bool,
@@ -74,7 +74,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// As [`Self::barrier`], but waits for one election only. Returns `None` if the replica still has no leader.
-    pub(crate) async fn barrier_if_led(
+    pub(crate) async fn barrier_unless_leaderless(
         &self,
         group: GroupId,
         is_serializable: bool,
@@ -111,13 +111,13 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Waits for the read barrier of an operator's export. If the group elects no leader, the locally applied state is used.
-    pub(crate) async fn copy_point(&self, group: GroupId) -> Result<CopyPoint, Status> {
-        let confirmed = self.barrier_if_led(group, false).await?;
+    pub(crate) async fn export_barrier(&self, group: GroupId) -> Result<ExportBarrier, Status> {
+        let confirmed = self.barrier_unless_leaderless(group, false).await?;
         let index = confirmed.map_or_else(|| self.backend.check_local(group), Ok)?;
         if confirmed.is_none() {
             tracing::warn!(%group, "a group without a leader is copied: the copy may lack acknowledged writes");
         }
-        Ok(CopyPoint {
+        Ok(ExportBarrier {
             index,
             is_confirmed: confirmed.is_some(),
         })

@@ -20,14 +20,14 @@ use crate::groups::backend::Backend;
 const RETRY_PERIOD: Duration = Duration::from_millis(50);
 
 impl<B: Backend> Gate<B> {
-    /// Whether the member is still starting, so that calls have to wait for [`Self::opened`].
-    pub(crate) fn is_opening(&self) -> bool {
-        if self.mode().member().is_none() || self.opened.initialized() {
+    /// Whether the member is still starting, so that calls have to wait for [`Self::startup_complete`].
+    pub(crate) fn is_starting_up(&self) -> bool {
+        if self.mode().member().is_none() || self.startup_complete.initialized() {
             return false;
         }
         let is_current = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
         if is_current {
-            self.opened.set(()).ok(); // a waiting call may be setting it
+            self.startup_complete.set(()).ok(); // a waiting call may be setting it
         }
         !is_current
     }
@@ -46,7 +46,7 @@ impl<B: Backend> Gate<B> {
                     .contains(&u64::from(node))
         };
         self.mode().member().is_some()
-            && !self.opened.initialized()
+            && !self.startup_complete.initialized()
             && self.node().is_some_and(|node| is_unpromoted(node.get()))
     }
 
@@ -77,13 +77,13 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Waits until the member has caught up once. A member that was added as a voter also waits for its promotion.
-    pub(crate) async fn opened(&self) {
+    pub(crate) async fn startup_complete(&self) {
         let caught_up = async || {
             while self.backend.read_barrier(EtcdMember::GROUP).await.is_err() || self.awaits_vote()
             {
                 tokio::time::sleep(RETRY_PERIOD).await;
             }
         };
-        self.opened.get_or_init(caught_up).await;
+        self.startup_complete.get_or_init(caught_up).await;
     }
 }

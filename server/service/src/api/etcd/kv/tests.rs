@@ -516,7 +516,7 @@ async fn a_list_is_charged_to_no_other_lane() {
     let tenant = gate.tenant(GROUPS[0]);
     let permit = gate.ticket(GROUPS[0], &from, Kind::Scan, 0).await.unwrap();
     assert_eq!(permit.lane, Lane::Scans);
-    let slow = gate.read_on(permit.lane, GROUPS[0], &from, |_, _, _| {
+    let slow = gate.read_in_lane(permit.lane, GROUPS[0], &from, |_, _, _| {
         std::thread::sleep(Duration::from_millis(5));
         Ok(())
     });

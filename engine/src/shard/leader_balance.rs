@@ -1,4 +1,4 @@
-//! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards of a node share one [`Spread`].
+//! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards of a node share one [`LeaderBalance`].
 //!
 //! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
 //! the leaders unevenly distributed. Each node therefore has a **limit**, which is slightly above its fair share of leaderships.
@@ -13,7 +13,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use crate::types::{GroupId, NodeId};
 
-/// The value 1 in the fixed-point arithmetic of `Spread::fair_share`. It is divisible by every number of voters up to 16.
+/// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
 /// A node with fewer replicas than this has no limit.
 const MIN_REPLICAS: usize = 10;
@@ -40,7 +40,7 @@ pub(super) struct LeadableGroup {
 
 /// A node's leadership counts, and its pending offers and requests.
 #[derive(Debug, Default)]
-pub(super) struct Spread {
+pub(super) struct LeaderBalance {
     leadable_groups: BTreeMap<GroupId, LeadableGroup>,
     /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`FIXED_POINT_ONE`]. With even
     /// placement, this is the mean over all nodes.
@@ -65,7 +65,7 @@ pub(super) struct Spread {
     last_change_round: u64,
 }
 
-impl Spread {
+impl LeaderBalance {
     /// Replaces a group's entry, and updates the counts. `None` removes the entry.
     pub(super) fn set(&mut self, group: GroupId, leadable: Option<LeadableGroup>) {
         let old = match leadable {
