@@ -400,7 +400,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::LeadAgain => self.resume_leadership_requests(),
             ShardInput::Compact(group, index) => {
                 self.with_replica(group, |replica, turn| {
-                    replica.compact_within_durable_state(turn, index)
+                    replica.compact_within_durable_state(turn, index);
                 });
             }
             ShardInput::Reclaimed(group, index) => self.with_replica(group, |_, turn| {

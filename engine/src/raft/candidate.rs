@@ -325,7 +325,7 @@ impl Group {
         match (result, &self.role) {
             (VoteResult::Lost, _) => self.become_follower(self.hard_state.term, None),
             (VoteResult::Won, Role::PreCandidate(_)) => {
-                self.become_candidate(/* transfer */ false)
+                self.become_candidate(/* transfer */ false);
             }
             (VoteResult::Won, _) if has_own_vote => self.become_leader(),
             (VoteResult::Won | VoteResult::Pending, _) => {} // counted again with the next vote

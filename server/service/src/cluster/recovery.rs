@@ -99,7 +99,7 @@ impl Agent {
                 }
                 // A node that was declared lost is asked without a claim, to confirm that it does not respond.
                 Next::Probe(node) => {
-                    recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await)
+                    recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await);
                 }
                 Next::CreateDirectory(records, survivors) => break (records, survivors),
             }

@@ -78,7 +78,7 @@ impl Storage {
         storage.host.machine().load(group).map_err(storage_error)?;
         match storage.propose(Request::Put(put(FENCE, &()))).await? {
             Response::Put(response) => {
-                storage.fence_revision = response.header.unwrap_or_default().revision
+                storage.fence_revision = response.header.unwrap_or_default().revision;
             }
             _ => return Err(storage_error("the outcome is unknown")),
         }
