@@ -16,6 +16,8 @@ use crate::types::NodeId;
 /// The first byte of an encoded description. Older logs stored only a membership, which starts with a different byte. Without this
 /// check, such a membership could be misread as the description of a replica that has left.
 const ENCODING_VERSION: u8 = 1;
+/// The size of the version and the standing, which precede the membership.
+const HEADER_BYTES: usize = 2;
 // The encodings of the variants of `Standing`.
 const MEMBER: u8 = 1;
 const JOINING: u8 = 2;
@@ -92,6 +94,18 @@ impl Description {
             return None;
         };
         Note::Rejoin.find(membership)
+    }
+
+    /// Whether [`Self::with_export_note`] has marked these bytes.
+    pub(crate) fn is_exporting(bytes: &[u8]) -> bool {
+        let membership = bytes.get(HEADER_BYTES..).unwrap_or_default();
+        Note::Exporting.find(membership).is_some()
+    }
+
+    /// Marks an encoded description as that of a replica which has stopped until its export.
+    pub(crate) fn with_export_note(encoded: &Bytes) -> Bytes {
+        let membership = Note::Exporting.add_text(encoded.slice(HEADER_BYTES..), String::new());
+        [&encoded[..HEADER_BYTES], &membership].concat().into()
     }
 
     /// Encodes like [`Self::encode`]. A replica that rejoins its group automatically also stores its role and address, `rejoin_as`.

@@ -255,7 +255,11 @@ impl<P, R> Shard<P, R> {
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
         // The node may have restarted while this replica was rejoining its group. The metadata then has the role to request.
-        if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
+        let rejoins_as = Description::rejoins_as(&stored.meta);
+        if Description::is_exporting(&stored.meta) {
+            replica.raft.set_rejoins_as(rejoins_as);
+            replica.stop_for_export(turn, replica.raft.membership().clone());
+        } else if let Some(desired_member) = rejoins_as {
             replica.resume_rejoin(turn, desired_member);
         }
         if is_renewed {

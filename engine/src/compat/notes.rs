@@ -22,6 +22,8 @@ pub(crate) enum Note {
     Founders,
     /// The role and address with which the local replica rejoins.
     Rejoin,
+    /// The local replica has stopped until its export.
+    Exporting,
     /// A summary of a replica's log. See [`super::history`].
     History,
 }
@@ -79,6 +81,7 @@ impl Note {
         match self {
             Self::Founders => "founders ",
             Self::Rejoin => "rejoin ",
+            Self::Exporting => "exporting ",
             Self::History => "history ",
         }
     }

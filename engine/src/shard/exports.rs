@@ -54,10 +54,20 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Stops the replica, and lists it for export. It is deleted afterwards.
-    fn stop_for_export(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
+    pub(super) fn stop_for_export(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        reported_membership: Membership,
+    ) {
         // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means that it is kept for an export.
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
+        // The replica now applies its uncommitted entries too, so the stop must be durable first. Otherwise:
+        // 1. The node restarts before the export.
+        // 2. The replica reports those entries as committed.
+        // 3. Its group finds a false conflict, or adopts the false commit index.
+        self.transitions().held_apply_tasks.get_or_insert_default();
+        self.write_description(turn);
         self.stop_serving(turn, Withdrawal::Kept);
         // The server polls this set, and writes the files.
         turn.supervision.unexported.lock().insert(self.group);

@@ -14,11 +14,14 @@
 //!
 //! The state of these steps is in the replica's `transitions`, which are allocated only while they are needed.
 
+use bytes::Bytes;
+
 use super::replica::Replica;
 use super::transitions::Transitions;
 use super::turn::Turn;
 use super::{Answer, ApplyTask, MembershipReply, Shard};
 use crate::block::{Block, EntryKind};
+use crate::description::Description;
 use crate::error::ChangeMembershipError;
 use crate::events::GroupEvent;
 use crate::raft::conf_change::ConfChange;
@@ -197,12 +200,20 @@ impl<P, R> Replica<P, R> {
         self.refuse_changes(turn, last_index);
     }
 
+    /// Returns the replica's metadata as the log stores it, with the notes that a restart needs.
+    pub(super) fn encoded_description(&self) -> Bytes {
+        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
+        if self.raft.membership_after_export().is_some() {
+            Description::with_export_note(&encoded)
+        } else {
+            encoded
+        }
+    }
+
     /// Writes the replica's description in this turn's batch.
     pub(super) fn write_description(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().pending_description_writes += 1;
-        let description = self
-            .description()
-            .encode_with_rejoin(self.raft.rejoins_as());
+        let description = self.encoded_description();
         turn.descriptions.insert(self.group, description);
     }
 

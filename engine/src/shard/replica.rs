@@ -226,10 +226,7 @@ impl<P, R> Replica<P, R> {
         // The description is the replica's metadata in the log. A replica that is rejoining its group stores its desired role
         // there.
         let has_description_changed = self.raft.take_metadata_changed();
-        let meta = has_description_changed.then(|| {
-            self.description()
-                .encode_with_rejoin(self.raft.rejoins_as())
-        });
+        let meta = has_description_changed.then(|| self.encoded_description());
         if let Some((number, mut write)) = effects.write.take() {
             write.meta = meta;
             if let Some(snapshot) = effects.install.take() {

@@ -608,10 +608,7 @@ impl<P, R> Replica<P, R> {
             .answers
             .extend(superseded.map(AppendedChange::into_answer));
         // A replica that is rejoining its group must keep its desired role and address in the new metadata.
-        write.meta = Some(
-            self.description()
-                .encode_with_rejoin(self.raft.rejoins_as()),
-        );
+        write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
