@@ -105,7 +105,7 @@ impl Description {
     /// Marks an encoded description as that of a replica which has stopped until its export.
     pub(crate) fn with_export_note(encoded: &Bytes) -> Bytes {
         let membership = Note::Exporting.add_text(encoded.slice(HEADER_BYTES..), String::new());
-        [&encoded[..HEADER_BYTES], &membership].concat().into()
+        [encoded.slice(..HEADER_BYTES), membership].concat().into()
     }
 
     /// Encodes like [`Self::encode`]. A replica that rejoins its group automatically also stores its role and address, `rejoin_as`.

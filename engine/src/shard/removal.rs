@@ -229,6 +229,8 @@ impl<P, R> Shard<P, R> {
     /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
+        // A queued description would follow the removal in the batch, and make the empty replica a member again.
+        self.turn.descriptions.remove(&group);
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.leader_balance.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
