@@ -587,7 +587,8 @@ impl Group {
         } else {
             let lineage = lineage.unwrap_or_default();
             if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
-                // The logs conflict at entry 1 (Raft §5.3). They are truncated now, so that the stored lineage matches the entries.
+                // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
+                // truncated now.
                 self.log.seal(); // Encodes the newest entries into a block first.
                 self.log.truncate(Index(1));
                 self.on_truncate(Index(1));

@@ -26,6 +26,8 @@ pub fn id(node: u32) -> NodeId {
 pub struct Disk {
     pub stored: StoredGroup,
     pub membership: Membership,
+    /// The index of the latest truncation.
+    pub truncated_from: Option<Index>,
 }
 
 impl Disk {
@@ -44,7 +46,12 @@ impl Disk {
             terms: Vec::new(),
         };
         let membership = Membership::new((1..=3).map(voter).collect());
-        Self { stored, membership }.in_term(1)
+        let disk = Self {
+            stored,
+            membership,
+            truncated_from: None,
+        };
+        disk.in_term(1)
     }
 
     /// A disk with the entries of term 1 up to `last`, all committed.
@@ -82,6 +89,7 @@ impl Disk {
         let stored = &mut self.stored;
         stored.hard_state = write.hard_state.unwrap_or(stored.hard_state);
         if let Some(cut) = write.truncate_from {
+            self.truncated_from = Some(cut);
             stored.terms.retain_mut(|(first, last, _)| {
                 *last = cut.prev().min(*last);
                 *first < cut

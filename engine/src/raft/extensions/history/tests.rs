@@ -4,6 +4,7 @@ use bytes::Bytes;
 use super::*;
 use crate::description::Description;
 use crate::raft::effects::Input;
+use crate::raft::extensions::test_cluster::{Cluster, Disk};
 use crate::raft::membership::Member;
 use crate::raft::{Identity, Limits};
 use crate::traits::{PeerAddress, StoredGroup};
@@ -76,4 +77,25 @@ fn a_quarantined_replica_knows_its_group_by_the_marks_of_its_lost_log() {
         }));
         assert_eq!(replica.rivals(), rivals, "mark {random}, {leaders} leaders");
     }
+}
+
+/// The leader's lineage has dropped the mark of term 1, so only the founding shows that the two first entries differ.
+#[test]
+fn a_follower_drops_the_entries_of_another_founding_in_the_same_term() {
+    let with_founding = |mut disk: Disk, founding| {
+        let (founding, marks) = (Some(founding), Box::default());
+        disk.membership = disk.membership.with_history_summary(HistorySummary {
+            lineage: Lineage { founding, marks },
+            ..HistorySummary::default()
+        });
+        disk
+    };
+    let mut cluster = Cluster::new(true);
+    cluster.start(1, with_founding(Disk::committed(3), 7));
+    cluster.start(2, with_founding(Disk::blank().with_entries(1, 1, 1), 8));
+    cluster.start(3, with_founding(Disk::committed(3), 7));
+    cluster.elect(1, |_| true);
+    let disk = cluster.stop(2);
+    assert_eq!(disk.truncated_from, Some(Index(1)));
+    assert_eq!(disk.stored.terms, cluster.stop(1).stored.terms);
 }
