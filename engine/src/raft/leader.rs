@@ -256,6 +256,7 @@ impl Group {
     ///
     /// - A replica that a peer has notified of its removal.
     /// - A replica that has lost its state and applies nothing, but may lead temporarily ([`super::extensions::refill`]).
+    /// - A replica without a state, before it acknowledges uncommitted entries. One of them may remove the last voter with a state.
     /// - A voter that may have to answer a joining replica in place of a leader. A joining replica needs a committed index, its
     ///   *barrier*, before it can vote ([`super::extensions::barrier`]).
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
@@ -272,8 +273,11 @@ impl Group {
             .removal_notices()
             .is_some_and(RemovalNotices::needs_log_scan);
         let may_lead_without_state = self.cannot_apply() && self.may_lead();
-        let is_needed =
-            is_leader || has_removal_notice || may_lead_without_state || may_issue_barrier;
+        let is_needed = is_leader
+            || has_removal_notice
+            || may_lead_without_state
+            || self.must_scan_before_acknowledging()
+            || may_issue_barrier;
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable {
             return;

@@ -360,6 +360,11 @@ impl RaftLog {
         self.applied.max(self.unscanned.0) < self.unscanned.1.min(self.last)
     }
 
+    /// Whether an uncommitted entry from before the restart still has to be scanned for a configuration change.
+    pub(crate) fn has_unscanned_uncommitted(&self) -> bool {
+        self.commit.max(self.unscanned.0) < self.unscanned.1.min(self.last)
+    }
+
     /// Scans the entries from before the restart for configuration changes, as far as they can be read without waiting.
     ///
     /// # Errors

@@ -54,6 +54,12 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
+    /// Discards the committed entries of a witness that has become a member with data. They have no payloads, so no state can be
+    /// built from them. The gap in the log also shows after a restart that the state is missing.
+    pub(crate) fn discard_witness_entries(&mut self) {
+        self.log.compact_submitted();
+    }
+
     /// Stops applying, because the state machine cannot apply the next entry.
     pub(in crate::raft) fn on_halt(&mut self) {
         self.log.halt();
@@ -107,7 +113,7 @@ impl Group {
     pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
-        let lacks_data = self.log.is_state_missing() || self.is_witness || will_be_witness;
+        let lacks_data = self.lacks_state() || will_be_witness;
         let is_only_data_voter = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
@@ -116,12 +122,24 @@ impl Group {
             return false;
         }
         let is_pending = |index: Index| self.log.commit() < index && index <= last;
-        if self.log.is_state_missing() && self.log.has_unknown_kinds() {
+        if self.lacks_state() && self.log.has_unknown_kinds() {
             // The log may have unread changes from before a restart, so the result of a later change is unknown.
-            return (self.log.unapplied_conf_changes()).any(|(index, _)| is_pending(*index));
+            let mut known_changes = self.log.unapplied_conf_changes();
+            return self.must_scan_before_acknowledging()
+                || known_changes.any(|(index, _)| is_pending(*index));
         }
         (self.logged_configurations())
             .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
+    }
+
+    /// Whether the replica has no state, and has restarted with uncommitted entries that may include such a change.
+    pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
+        let is_readable = self.log.unreadable() <= self.log.applied();
+        self.lacks_state() && is_readable && self.log.has_unscanned_uncommitted()
+    }
+
+    fn lacks_state(&self) -> bool {
+        self.is_witness || self.log.is_state_missing()
     }
 
     /// Whether this replica may campaign without a usable state. No other member has won in time, and the log is readable: the last

@@ -18,6 +18,12 @@ impl RaftLog {
         self.apply_batches.clear();
     }
 
+    /// Discards all entries that were handed to the apply stage, without waiting for its reports.
+    pub(crate) fn compact_submitted(&mut self) {
+        self.on_applied(self.applying);
+        self.compact(self.applied);
+    }
+
     /// Stops applying entries until the process restarts with a newer version, or the state is replaced.
     pub fn halt(&mut self) {
         self.is_halted = true;
@@ -88,7 +94,7 @@ impl RaftLog {
     pub fn on_applied(&mut self, index: Index) {
         let is_superseded = match self.snapshot {
             Some(snapshot) => index != snapshot,
-            None => self.state_missing && index > self.applying,
+            None => self.state_missing && !(self.applied..=self.applying).contains(&index),
         };
         if is_superseded {
             return;
