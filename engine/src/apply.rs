@@ -6,11 +6,15 @@
 //! The state machine may fail for a single group. That group is then *halted*: none of its entries is applied until its state has
 //! been replaced.
 
+mod state;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
+pub(crate) use self::state::ApplyState;
+pub use self::state::ApplyState as Place;
 use crate::block::Entry;
 use crate::error::ProposeError;
 use crate::mailbox::IDLE_ITEMS;
@@ -41,7 +45,7 @@ pub struct Applied<P, O> {
     /// The tasks for the snapshot threads.
     pub snapshots: Vec<SnapshotTask>,
     /// The apply state of the groups that are moving to another shard. The shard must receive it after `marks`.
-    pub detached: Vec<(GroupId, Place<P>)>,
+    pub detached: Vec<(GroupId, ApplyState<P>)>,
 }
 
 impl<P, O> Default for Applied<P, O> {
@@ -57,28 +61,10 @@ impl<P, O> Default for Applied<P, O> {
     }
 }
 
-/// The apply state of one group, which is the applier's bookkeeping for it: its last applied entry and its waiting proposals.
-#[derive(Debug)]
-pub struct Place<P> {
-    /// The last entry that the state machine has applied since the node started.
-    applied: (Index, Term),
-    /// The waiting proposals in index order, each with the index and term of its entry.
-    waiting: SmallQueue<(Index, Term, P)>,
-}
-
-impl<P> Default for Place<P> {
-    fn default() -> Self {
-        Self {
-            applied: <(Index, Term)>::default(),
-            waiting: SmallQueue::default(),
-        }
-    }
-}
-
 /// The state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
 pub struct Applier<M, P> {
     machine: Arc<M>,
-    apply_states: FxHashMap<GroupId, Place<P>>,
+    apply_states: FxHashMap<GroupId, ApplyState<P>>,
     /// The groups whose state has failed. Their entries are dropped until that state is replaced.
     halted: BTreeSet<GroupId>,
     /// The entries that [`Self::try_run`] did not apply. The next round applies them first.
@@ -333,7 +319,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     }
 }
 
-impl<P> Place<P> {
+impl<P> ApplyState<P> {
     /// Returns the waiting proposals.
     pub(crate) fn into_waiters(self) -> impl Iterator<Item = P> {
         self.waiting.into_iter().map(|(_, _, waiter)| waiter)

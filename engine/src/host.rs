@@ -500,7 +500,7 @@ impl<M: StateMachine> Inner<M> {
             && let Err(error) = self.parts.log.append(batch)
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
-            self.fence(&error);
+            self.on_fatal_error(&error);
             // Only the messages that wake idle peers are still sent. They depend on no durable state.
             effects
                 .send
@@ -599,7 +599,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Handles a fatal error of the log or the state machine: the node serves nothing until it is restarted.
-    fn fence(&self, error: &LogError) {
+    fn on_fatal_error(&self, error: &LogError) {
         self.metrics.fenced.set(1);
         self.broadcast(|| ShardInput::Fence(error.clone()));
     }

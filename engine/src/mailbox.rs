@@ -120,7 +120,7 @@ impl<T> Mailbox<T> {
         true
     }
 
-    /// Pushes items without waking the owner. They wait for the next regular push, or for [`Self::tend`]. Returns the items if
+    /// Pushes items without waking the owner. They wait for the next regular push or maintenance run. Returns the items if
     /// the mailbox is closed.
     pub fn push_quietly(&self, mut items: Vec<T>) -> Result<(), Vec<T>> {
         if items.is_empty() {
@@ -136,7 +136,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Does periodic maintenance: wakes the owner for items that were pushed quietly, and shrinks an empty mailbox after a burst.
-    pub fn tend(&self) {
+    pub(crate) fn run_maintenance(&self) {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.is_quiet) {
             self.wake_owner(&mut state);

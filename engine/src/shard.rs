@@ -8,7 +8,7 @@
 //! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. Messages that depend on a batch wait until
 //! the log reports its ticket as durable. Committed entries go to the [apply stage](crate::apply), which runs the state machine.
 //!
-//! If the log or the state machine fails, the shard is **fenced**: it stops for good, and fails all requests.
+//! If the log or the state machine fails, the shard stops permanently, and fails all requests with a `Fenced` error.
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
@@ -50,9 +50,10 @@ mod turn;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use self::effects::AdminResponse;
 pub use self::effects::{
-    Answer, ApplyTask, BootstrapReply, JoinReply, LeaveReply, MembershipReply, RecoverReply,
-    ShardInput, StatusReply, TurnEffects,
+    AdminResponse as Answer, ApplyTask, BootstrapReply, JoinReply, LeaveReply, MembershipReply,
+    RecoverReply, ShardInput, StatusReply, TurnEffects,
 };
 pub use self::fetches::{Fetch, Fetched};
 pub use self::moving::Moved;
@@ -309,7 +310,7 @@ impl<P, R> Shard<P, R> {
             })
         });
         let writes: Vec<_> = writes.collect();
-        (self.turn.fenced.is_none() && !writes.is_empty()).then(|| WriteBatch {
+        (self.turn.fatal_error.is_none() && !writes.is_empty()).then(|| WriteBatch {
             shard: self.id,
             ticket: self.ticket + 1,
             writes,
@@ -351,8 +352,8 @@ impl<P, R> Shard<P, R> {
             }
             ShardInput::Join(group, membership, reply) => self.on_join(group, membership, reply),
             ShardInput::Leave(group, reply) => self.on_leave(group, reply),
-            ShardInput::Recover(group, survivors, seen, reply) => {
-                self.on_recover(group, survivors, seen, reply);
+            ShardInput::Recover(group, survivors, basis, reply) => {
+                self.on_recover(group, survivors, basis, reply);
             }
             ShardInput::Applied(applied_indexes) => {
                 for (group, index) in applied_indexes {
@@ -371,7 +372,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::SnapshotSending(transfer, status) => {
                 self.on_snapshot_sending(transfer, status);
             }
-            _ if self.turn.fenced.is_some() => {} // a fenced node stays silent, so that its peers elect new leaders
+            _ if self.turn.fatal_error.is_some() => {} // a failed node stays silent, so that its peers elect new leaders
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
                 for envelope in envelopes {
@@ -470,7 +471,7 @@ impl<P, R> Shard<P, R> {
             }
             self.on_removals_durable(batch.removals);
             let replies = batch.replies.into_iter();
-            let responses = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
+            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
             self.turn.out.answers.extend(responses);
         }
     }
@@ -479,9 +480,9 @@ impl<P, R> Shard<P, R> {
     fn on_fence(&mut self, error: LogError) {
         let Self { groups, turn, .. } = self;
         for (_, replica) in groups.iter_mut() {
-            replica.fence(turn, &error);
+            replica.on_fatal_error(turn, &error);
         }
-        self.fence_removals(&error);
+        self.fail_removals(&error);
         let out = &mut self.turn.out;
         let in_flight = self.in_flight.drain(..).flat_map(|batch| batch.replies);
         let creation_writes = self
@@ -493,10 +494,10 @@ impl<P, R> Shard<P, R> {
             .chain(self.repeated_bootstraps.drain(..))
         {
             let fenced = Err(BootstrapError::Fenced(error.clone()));
-            out.answers.push(Answer::Bootstrap(reply, fenced));
+            out.answers.push(AdminResponse::Bootstrap(reply, fenced));
         }
         out.apply.push(ApplyTask::GiveUp);
-        self.turn.fenced = Some(error);
+        self.turn.fatal_error = Some(error);
         self.cancel_move();
     }
 
@@ -525,7 +526,7 @@ impl<P, R> Shard<P, R> {
         }
         let mut in_flight = std::mem::take(&mut self.in_flight);
         self.run_queue(|replica, turn| {
-            if turn.fenced.is_none() {
+            if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
                 // A replica normally learns of a durable write at its next input. It is notified at once if work waits for that.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
@@ -564,7 +565,7 @@ impl<P, R> Shard<P, R> {
             self.installs_without_batch = batch.installs;
             out.send.append(&mut batch.messages);
             let replies = batch.replies.into_iter();
-            let responses = replies.map(|reply| Answer::Bootstrap(reply, Ok(())));
+            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
             out.answers.extend(responses);
         }
         (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);

@@ -16,6 +16,7 @@
 use std::io;
 use std::sync::Arc;
 
+pub use crate::compat::names::forget;
 use crate::raft::effects::Snapshot;
 use crate::shortage::is_shortage;
 use crate::space::Account;
@@ -349,11 +350,11 @@ impl SnapshotTask {
             Self::Skip(_) => Ok(SnapshotDone::NotSaved),
             Self::Postpone(_) => Ok(SnapshotDone::Postponed),
             Self::Forget(group) => {
-                forget(store, group);
+                delete_snapshots(store, group);
                 Ok(SnapshotDone::Forgotten)
             }
             Self::Remove(group) => match machine.remove(group) {
-                Ok(()) => Ok(SnapshotDone::Removed(forget(store, group))),
+                Ok(()) => Ok(SnapshotDone::Removed(delete_snapshots(store, group))),
                 Err(StateError::Group(error)) => {
                     tracing::error!(%group, %error, "the state of a removed group cannot be deleted until the next start");
                     Ok(SnapshotDone::NotRemoved)
@@ -448,7 +449,7 @@ fn load_and_restore<M: StateMachine>(
 
 /// Deletes the snapshots of a group that is not on this node, and returns their indexes. If that fails, the node's next start
 /// deletes them.
-pub fn forget(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
+pub(crate) fn delete_snapshots(store: &dyn SnapshotStore, group: GroupId) -> Vec<Index> {
     match store.remove_others(group, None) {
         Ok(removed) => {
             let count = removed.len();

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub use crate::compat::names::forget_left;
 use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::StartError;
 use crate::raft::effects::Snapshot;
 use crate::shard::{Loaded, PeerBudget, Shard, Supervision, Uncounted};
-use crate::snapshot::{SnapshotStore, forget, restore};
+use crate::snapshot::{SnapshotStore, delete_snapshots, restore};
 use crate::state_machine::{StateError, StateMachine};
 use crate::traits::{Log, StoredGroup};
 use crate::types::{GroupId, Index, Term};
@@ -65,7 +66,7 @@ impl<M: StateMachine> Start<'_, M> {
         let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
         let snapshots = self.snapshots.newest().into_iter();
         for (group, _) in snapshots.filter(|(group, _)| !known.contains(group)) {
-            forget(self.snapshots, group);
+            delete_snapshots(self.snapshots, group);
         }
         for stored in stored_groups {
             self.restore_group(&stored, &mut shards[shard_of(stored.group)])?;
@@ -82,7 +83,7 @@ impl<M: StateMachine> Start<'_, M> {
         let description = Description::decode(&stored.meta)
             .map_err(|source| StartError::Membership { group, source })?;
         if description.standing == Standing::Left {
-            forget_left(group, &**self.machine, self.snapshots)?;
+            finish_deletion(group, &**self.machine, self.snapshots)?;
             shard.restore_left(stored, description.membership);
             return Ok(());
         }
@@ -188,7 +189,7 @@ pub fn load<M: StateMachine>(
 ///
 /// # Errors
 /// The state machine failed.
-pub fn forget_left<M: StateMachine>(
+pub(crate) fn finish_deletion<M: StateMachine>(
     group: GroupId,
     machine: &M,
     store: &dyn SnapshotStore,
@@ -201,7 +202,7 @@ pub fn forget_left<M: StateMachine>(
             machine.remove(group),
         )?;
     }
-    forget(store, group);
+    delete_snapshots(store, group);
     Ok(())
 }
 

@@ -9,10 +9,12 @@
 //! | [`notes`] | Optional fields of a membership ("notes") | Duplicate member records, which earlier releases skip |
 //! | [`history`] | The summary of a log, with which peers detect diverged copies of a group | One of those notes |
 //! | [`withdrawal`] | The reason why an undamaged replica has stopped serving | A fixed text in a `GroupError` |
+//! | [`names`] | Crate-private functions with the usual Raft terms | Wrappers with the released names |
 //! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Re-exports directly below [`crate::raft`] |
 
 pub(crate) mod history;
 pub(crate) mod messages;
+pub(crate) mod names;
 pub(crate) mod notes;
 pub(crate) mod raft_paths;
 pub(crate) mod withdrawal;

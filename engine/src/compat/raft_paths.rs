@@ -12,12 +12,14 @@ pub mod incarnation {
 
 /// A node's request to join or leave a group.
 pub mod joining {
-    pub use crate::raft::extensions::joining::Wish;
+    pub use crate::raft::extensions::joining::DesiredMembership as Wish;
 }
 
 /// The recovery of a group that has lost its quorum.
 pub mod recovery {
-    pub use crate::raft::extensions::recovery::{RecoveryRefusal, Seen, TERM_LEAP};
+    pub use crate::raft::extensions::recovery::{
+        RecoveryBasis as Seen, RecoveryRefusal, TERM_LEAP,
+    };
 }
 
 /// A released path without items.

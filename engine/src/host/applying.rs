@@ -194,7 +194,7 @@ impl<M: StateMachine> Inner<M> {
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
-                self.fence(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
+                self.on_fatal_error(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
                 false
             }
             None => false,

@@ -9,8 +9,8 @@ use tokio::time::timeout_at;
 use super::retries::deadline_after;
 use super::{Host, Inner, Proposal, Read, Reply};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
+use crate::raft::extensions::recovery::RecoveryBasis;
 use crate::raft::membership::Membership;
-use crate::raft::recovery::Seen;
 use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
@@ -173,7 +173,7 @@ impl<M: StateMachine> Host<M> {
         &self,
         group: GroupId,
         survivors: BTreeSet<NodeId>,
-        seen: Seen,
+        seen: RecoveryBasis,
     ) -> Result<(), RecoverError> {
         let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
         let response = self.inner.call_shard(group, input).await;

@@ -61,7 +61,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     /// Stops the node from serving, because its log has failed.
     fn on_fenced(&self, error: &LogError) {
         if let Some(inner) = self.0.upgrade() {
-            inner.fence(error);
+            inner.on_fatal_error(error);
         }
     }
 

@@ -124,8 +124,8 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         let log = &*inner.parts.log;
-        // The log may be overloaded, or its disk full. `room_of` makes an exception for groups that may use the disk's reserve.
-        match inner.supervision.room_of(group, log.room(), log) {
+        // The log may be overloaded, or its disk full. `log_space_for` makes an exception for groups that may use the disk's reserve.
+        match inner.supervision.log_space_for(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
             Room::Full => return Err(ProposeError::DiskFull),

@@ -122,7 +122,7 @@ impl<M: StateMachine> Inner<M> {
             }
             Err(error) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
-                self.fence(&LogError::Fenced(Arc::new(io::Error::other(error))));
+                self.on_fatal_error(&LogError::Fenced(Arc::new(io::Error::other(error))));
             }
         }
     }

@@ -104,7 +104,7 @@ impl<M: StateMachine> Inner<M> {
             Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Clock => {}
         }
         let reason = io::Error::other(format!("the thread {thread} died"));
-        self.fence(&LogError::Fenced(Arc::new(reason)));
+        self.on_fatal_error(&LogError::Fenced(Arc::new(reason)));
     }
 
     /// The body of a reader thread, which reads the log entries that the shards do not have in memory.

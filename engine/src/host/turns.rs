@@ -183,8 +183,8 @@ impl<M: StateMachine> Inner<M> {
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
         // Mailbox maintenance: wake the thread for items that were queued without a wake-up, and free unused memory.
-        self.shards[shard_id].tend();
-        self.appliers[shard_id].mailbox.tend();
+        self.shards[shard_id].run_maintenance();
+        self.appliers[shard_id].mailbox.run_maintenance();
     }
 
     /// Runs one turn, and returns whether the shard wants another. `now` must be read after the inputs were taken, so that a

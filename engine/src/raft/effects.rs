@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::conf_change::ConfChange;
-use super::extensions::joining::Wish;
+use super::extensions::joining::DesiredMembership;
 use super::membership::Membership;
 use super::message::{Envelope, JoinRefusal};
 use crate::block::Block;
@@ -110,7 +110,7 @@ pub enum Input {
     Compact(Index),
     /// Makes this node ask to join or to leave the group. The replica repeats the request until it succeeds, or until the input
     /// is `None`.
-    Wish(Option<Wish>),
+    Wish(Option<DesiredMembership>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
     /// Transfers the leadership to this voter (thesis §3.10).

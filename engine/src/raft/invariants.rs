@@ -25,8 +25,8 @@ impl Group {
                 "no change counts as followed before it is committed",
             ),
             (
-                // A replica that has lost records on its disk (`is_lost`) may have lost its term too.
-                log.last_term() <= term || self.is_lost(),
+                // A replica that has lost records on its disk may have lost its term too.
+                log.last_term() <= term || self.is_quarantined(),
                 "no entry has a future term",
             ),
             (

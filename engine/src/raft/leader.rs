@@ -133,7 +133,7 @@ impl Leader {
     pub(super) fn schedule_entries(&mut self, peers: &BTreeSet<NodeId>) {
         for id in peers {
             if let Some(peer) = self.peers.get_mut(id) {
-                peer.want(Wanted::Entries);
+                peer.schedule(Wanted::Entries);
             }
         }
     }
@@ -171,7 +171,7 @@ impl Leader {
     /// Schedules an append for every peer.
     pub(super) fn schedule_for_all(&mut self, wanted: Wanted) {
         for (_, peer) in &mut self.peers {
-            peer.want(wanted);
+            peer.schedule(wanted);
         }
     }
 }
@@ -235,7 +235,7 @@ impl Group {
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
         self.election.campaigns_first = false;
-        self.forget_hand_over(); // an earlier transfer no longer keeps this replica from requesting the leadership
+        self.clear_transfer_record(); // an earlier transfer no longer keeps this replica from requesting the leadership
         self.reset_election_timer();
         self.set_leader(Some(self.node));
     }
@@ -259,7 +259,7 @@ impl Group {
     /// - A voter that may have to answer a joining replica in place of a leader. A joining replica needs a committed index, its
     ///   *barrier*, before it can vote ([`super::extensions::barrier`]).
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
-        if !self.log.has_unknown_kinds() {
+        if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
@@ -278,7 +278,7 @@ impl Group {
         if !is_needed || !is_readable {
             return;
         }
-        if let Err(error) = self.log.learn_kinds(source) {
+        if let Err(error) = self.log.scan_for_conf_changes(source) {
             self.on_read_error(&error, self.log.applied().next());
             return;
         }
@@ -412,7 +412,7 @@ impl Group {
 
     /// Records that the peer is alive, and counts its response for the pending reads.
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
-        if self.is_resting() {
+        if self.is_quiesced() {
             return; // the group is quiesced, so the response is late; the peer gets a new heartbeat when the group wakes
         }
         let last = self.log.last();
@@ -422,12 +422,12 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
-        peer.on_word(leader.ticks); // marks the peer as active
+        peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
         if leader.reads.awaits(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }
-        leader.reads.on_echo(from, read_round);
+        leader.reads.on_heartbeat_response(from, read_round);
         self.advance_reads();
     }
 }

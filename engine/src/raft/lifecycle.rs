@@ -197,7 +197,7 @@ impl Group {
 
     /// Returns the part of the phase that is stored on disk. `Standing::Lost` corresponds to `Phase::Quarantined`.
     pub fn standing(&self) -> Standing {
-        if self.is_lost() {
+        if self.is_quarantined() {
             Standing::Lost
         } else if self.is_joining() {
             Standing::Joining
@@ -212,7 +212,7 @@ impl Group {
     }
 
     /// Whether the replica is quarantined: it may have lost a vote or an acknowledged entry.
-    pub fn is_lost(&self) -> bool {
+    pub(crate) fn is_quarantined(&self) -> bool {
         self.lifecycle.quarantine().is_some()
     }
 
@@ -220,9 +220,9 @@ impl Group {
     ///
     /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
     /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm another one.
-    pub fn is_counted(&self) -> bool {
+    pub(crate) fn may_count_as_member(&self) -> bool {
         self.lifecycle.leader_commit().is_some()
-            || (self.barrier_to_store().is_some() && !self.is_lost())
+            || (self.barrier_to_store().is_some() && !self.is_quarantined())
     }
 
     /// Adds nodes to which a joining or quarantined replica sends its requests. A member uses only its own membership.

@@ -9,7 +9,7 @@
 //! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
 //!
 //! A restart reads only the terms of the stored entries, so their **kinds** (command or configuration change) are unknown at first.
-//! [`RaftLog::learn_kinds`] scans those entries to find the pending configuration changes.
+//! [`RaftLog::scan_for_conf_changes`] scans those entries to find the pending configuration changes.
 //!
 //! # Invariants
 //!
@@ -356,7 +356,7 @@ impl RaftLog {
     }
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
-    pub fn has_unknown_kinds(&self) -> bool {
+    pub(crate) fn has_unscanned_entries(&self) -> bool {
         self.applied.max(self.unscanned.0) < self.unscanned.1.min(self.last)
     }
 
@@ -364,9 +364,12 @@ impl RaftLog {
     ///
     /// # Errors
     /// Returns the source's error if a read fails.
-    pub fn learn_kinds(&mut self, source: &mut dyn Source) -> Result<(), LogError> {
+    pub(crate) fn scan_for_conf_changes(
+        &mut self,
+        source: &mut dyn Source,
+    ) -> Result<(), LogError> {
         let end = self.unscanned.1.min(self.last);
-        while self.has_unknown_kinds() {
+        while self.has_unscanned_entries() {
             let scanned = self.applied.max(self.compacted.0).max(self.unscanned.0);
             let blocks = self.blocks(scanned.next(), end, SCAN_READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
@@ -389,7 +392,7 @@ impl RaftLog {
 
     /// Whether the unapplied entries may include a configuration change, committed or not.
     pub fn may_hold_conf_change(&self) -> bool {
-        self.has_unknown_kinds() || !self.conf_changes.is_empty()
+        self.has_unscanned_entries() || !self.conf_changes.is_empty()
     }
 
     /// Returns the index of the last known unapplied configuration change, or zero.

@@ -225,10 +225,10 @@ impl Group {
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
-        let is_lost = standing == Standing::Lost || hard_state.is_none();
+        let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
-        if is_lost {
+        if is_quarantined {
             lifecycle.await_membership(
                 Barrier::new(rng.random(), None),
                 Some(Quarantine::default()),
@@ -330,7 +330,7 @@ impl Group {
             Input::ConfChange(index, change) => self.on_conf_change(index, &change),
             Input::Applied(index) => self.on_applied(index),
             Input::Compact(index) => self.on_compact(index),
-            Input::Wish(wish) => self.on_desired_membership(wish), // a request to join or leave
+            Input::Wish(desired) => self.on_desired_membership(desired), // a request to join or leave
             Input::TransferLeadership(to) => self.on_transfer(to),
             Input::WantLeadership => self.request_leadership_if_preferred(),
             Input::Import(snapshot) => self.on_import(snapshot),
@@ -353,8 +353,8 @@ impl Group {
     }
 
     /// Sets whether the node's log has free space for new entries.
-    pub fn set_room(&mut self, room: Room) {
-        self.driver.log_space = room;
+    pub(crate) fn set_log_space(&mut self, log_space: Room) {
+        self.driver.log_space = log_space;
     }
 
     /// Sets whether the state machine's queue accepts more entries of this group.
@@ -367,9 +367,9 @@ impl Group {
     }
 
     /// Returns the bytes queued for the state machine, and whether more committed entries fit into this group's own limit.
-    pub fn at_apply(&self) -> (usize, bool) {
+    pub(crate) fn apply_backlog(&self) -> (usize, bool) {
         let has_more = self.log.has_committed(self.limits.apply_bytes);
-        (self.log.at_apply_bytes(), has_more)
+        (self.log.applying_bytes(), has_more)
     }
 
     /// Returns the work that all steps since the last call have caused. `source` supplies stored entries and snapshots.
@@ -486,7 +486,7 @@ impl Group {
     fn on_applied(&mut self, index: Index) {
         // After a restart, any entry that was neither scanned nor applied may be a configuration change: its kind is unknown.
         // A leader commits nothing while such entries exist.
-        let had_unknown_kinds = self.log.has_unknown_kinds();
+        let had_unknown_kinds = self.log.has_unscanned_entries();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
         if lacked_state && !self.log.has_pending_snapshot() {

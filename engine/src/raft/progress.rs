@@ -183,14 +183,14 @@ impl Progress {
     }
 
     /// Records a response from the peer at the leader's `tick`.
-    pub fn on_word(&mut self, tick: u64) {
+    pub(crate) fn on_response(&mut self, tick: u64) {
         self.recent_active = true;
         self.reachability = Reachability::Reachable;
         self.last_response_tick = Some(tick);
     }
 
     /// Excludes `ticks` from the time since the peer's last response, because the idle group had paused its heartbeats for them.
-    pub fn on_rested(&mut self, ticks: u32) {
+    pub(crate) fn on_ticks_skipped(&mut self, ticks: u32) {
         if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
                 .last_response_tick
@@ -219,12 +219,12 @@ impl Progress {
     }
 
     /// Whether the peer is reachable, and holds the log up to `end`.
-    pub fn keeps_up(&self, end: Index) -> bool {
+    pub(crate) fn is_reachable_and_holds(&self, end: Index) -> bool {
         self.reachability == Reachability::Reachable && self.matched >= end
     }
 
     /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`. A learner needs this to be promoted.
-    pub fn is_near(&self, commit: Index, max_lag: u64) -> bool {
+    pub(crate) fn is_within_lag(&self, commit: Index, max_lag: u64) -> bool {
         let has_state =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
         has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
@@ -252,7 +252,7 @@ impl Progress {
     }
 
     /// Whether the peer may be sent entries. An empty append is not subject to this limit.
-    pub fn takes_entries(&self, window: Window) -> bool {
+    pub(crate) fn can_send_entries(&self, window: Window) -> bool {
         !self.is_disk_full && !self.is_full(window)
     }
 
@@ -263,7 +263,7 @@ impl Progress {
     }
 
     /// Schedules a message for the next time that the leader composes appends.
-    pub fn want(&mut self, wanted: Wanted) {
+    pub(crate) fn schedule(&mut self, wanted: Wanted) {
         self.wanted = self.wanted.max(wanted);
     }
 
@@ -340,7 +340,7 @@ impl Progress {
     }
 
     /// Handles a response from a peer whose disk is full, and whose log matches up to `last`. Returns whether `matched` has risen.
-    pub fn on_no_room(&mut self, last: Index) -> bool {
+    pub(crate) fn on_disk_full(&mut self, last: Index) -> bool {
         if matches!(self.state, ProgressState::Snapshot(_)) {
             return false;
         }
@@ -375,7 +375,7 @@ impl Progress {
     pub fn on_heartbeat_response(&mut self, last: Index) {
         self.paused = false;
         if self.matched < last || self.state == ProgressState::Probe {
-            self.want(Wanted::Append);
+            self.schedule(Wanted::Append);
         }
     }
 
@@ -421,7 +421,7 @@ impl Progress {
                 self.matched = Index::ZERO;
                 self.paused = false; // this is a joiner's response to the probe
             }
-            self.want(Wanted::Append);
+            self.schedule(Wanted::Append);
         }
     }
 

@@ -251,7 +251,7 @@ impl Group {
             return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }
         // After a restart, the log must be scanned for configuration changes. Until then, the kinds of its entries are unknown.
-        if self.log.has_unknown_kinds() {
+        if self.log.has_unscanned_entries() {
             return Err(Refusal::NoLeader); // an unscanned entry may remove this leader
         }
         // The proposal is refused if the unapplied proposals would exceed their size limit.

@@ -149,7 +149,7 @@ impl ReadRounds {
     }
 
     /// Records a peer's echo of `round`. An echo of a round that was never sent is ignored.
-    pub fn on_echo(&mut self, from: NodeId, round: u64) {
+    pub(crate) fn on_heartbeat_response(&mut self, from: NodeId, round: u64) {
         if round <= self.sent {
             let newest = self.echoed.entry(from).or_default();
             *newest = round.max(*newest);

@@ -143,7 +143,7 @@ impl Group {
         let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
         let peer = leader.peers.get(&id).filter(|_| is_learner);
         peer.is_some_and(|peer| {
-            !peer.is_near(self.log.commit(), PROMOTION_LAG) || !is_responsive(peer, since)
+            !peer.is_within_lag(self.log.commit(), PROMOTION_LAG) || !is_responsive(peer, since)
         })
     }
 
@@ -161,7 +161,7 @@ impl Group {
             (Some(peer), _) => {
                 let holds_log =
                     // The peer has the log if it is a voter already, or has nearly caught up.
-                    self.configuration.votes(id) || peer.is_near(self.log.commit(), PROMOTION_LAG);
+                    self.configuration.votes(id) || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
                 is_responsive(peer, since) && holds_log
             }
             (None, Some(round)) => round.tick >= since, // the node has asked to join

@@ -29,13 +29,13 @@ impl Group {
             return;
         };
         // Any response shows that the peer is alive.
-        peer.on_word(leader.ticks);
+        peer.on_response(leader.ticks);
         match response {
             AppendResponse::Accepted { last } => {
                 if last > end {
                     tracing::error!(group = %self.id, %from, %last, "accepted what was never sent");
                 } else if last < peer.matched {
-                    peer.want(Wanted::Append); // an append makes the peer verify its log up to the match index
+                    peer.schedule(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
                     // The peer has ignored a snapshot. Replication does not restart from index 0: that would need another snapshot,
                     // and a leader whose own state is missing cannot send one.
@@ -54,13 +54,13 @@ impl Group {
                 let hint = hint_index.min(last);
                 let hint = self.log.find_conflict_by_term(hint, hint_term);
                 if peer.on_rejected(prev, hint) {
-                    peer.want(Wanted::Append);
+                    peer.schedule(Wanted::Append);
                 }
             }
             AppendResponse::NoRoom { last } => {
                 if last > end {
                     tracing::error!(group = %self.id, %from, %last, "holds what was never sent");
-                } else if peer.on_no_room(last) {
+                } else if peer.on_disk_full(last) {
                     self.on_progress(from);
                 }
             }
@@ -84,9 +84,9 @@ impl Group {
         };
         // A new commit has already scheduled these appends. Otherwise the peer may still wait for an earlier commit index.
         if !committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
-            peer.want(Wanted::Append);
+            peer.schedule(Wanted::Append);
         }
-        peer.want(Wanted::Entries);
+        peer.schedule(Wanted::Entries);
         // Witnesses receive entries after the voters with data, so this progress may release entries for them.
         leader.schedule_entries(&self.configuration.witnesses);
         let Some(peer) = leader.peers.get(&from) else {
@@ -148,7 +148,7 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             for (_, peer) in &mut leader.peers {
                 if peer.awaits_commit(urgent) {
-                    peer.want(Wanted::Append);
+                    peer.schedule(Wanted::Append);
                 }
             }
         }
@@ -174,7 +174,7 @@ impl Group {
             if self.limits.commit_notice == CommitNotice::OnDemand
                 && peer.can_bump_commit(index.min(self.log.commit()))
             {
-                peer.want(Wanted::Append);
+                peer.schedule(Wanted::Append);
             }
         }
     }
@@ -193,7 +193,7 @@ impl Group {
     /// After a restart, any stored entry may be such a change. Nothing commits until the kinds of those entries are known.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
-        if self.log.has_unknown_kinds() {
+        if self.log.has_unscanned_entries() {
             return self.log.commit();
         }
         let Some((index, next)) = self.pending_configuration() else {
@@ -306,7 +306,7 @@ impl Group {
         if self.is_recovering() {
             return self.log.durable(); // each commit waits for all survivors
         }
-        if self.log.has_unknown_kinds() {
+        if self.log.has_unscanned_entries() {
             return self.log.commit(); // an entry that was not scanned since the restart may be a configuration change
         }
         let best_data_voter_match = |configuration: &Configuration| {
@@ -325,7 +325,7 @@ impl Group {
             .unwrap_or_else(|| {
                 let data_voters = leader.peers.iter().filter(|(id, peer)| {
                     self.configuration.may_lead(**id)
-                        && peer.keeps_up(leader.recent_last_indexes[0])
+                        && peer.is_reachable_and_holds(leader.recent_last_indexes[0])
                 });
                 let least = data_voters.map(|(_, peer)| peer.matched).min();
                 least.unwrap_or(self.log.last())
@@ -354,7 +354,7 @@ impl Group {
         };
         let mut blocks = Vec::new();
         let mut is_read_pending = false;
-        if peer.next <= last && peer.takes_entries(self.limits.window) {
+        if peer.next <= last && peer.can_send_entries(self.limits.window) {
             let bytes = self.limits.append_bytes;
             match self.log.blocks(peer.next, last, bytes, source) {
                 Ok(found) => {
@@ -369,7 +369,7 @@ impl Group {
             }
         }
         if is_read_pending {
-            peer.want(Wanted::Entries);
+            peer.schedule(Wanted::Entries);
         }
         if blocks.is_empty() && wanted < Wanted::Append {
             return false;

@@ -71,7 +71,7 @@ impl Group {
         };
         for (_, peer) in &mut leader.peers {
             if peer.state_missing.is_some() {
-                peer.want(Wanted::Append);
+                peer.schedule(Wanted::Append);
             }
         }
     }

@@ -74,7 +74,7 @@ impl Group {
         if let Rpc::BarrierResponse { index, .. } = rpc {
             return self.on_barrier_response(term, index);
         }
-        if self.is_lost() {
+        if self.is_quarantined() {
             return self.on_message_in_quarantine(sender, rpc);
         }
         // A new replica learns of its group from the requests of non-members. A response always comes from a member.

@@ -109,7 +109,7 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();
-                peer.want(Wanted::Append);
+                peer.schedule(Wanted::Append);
             }
             // Appends to witnesses (voters without data) wait only for reachable voters with data, so no longer for this peer.
             leader.schedule_entries(&self.configuration.witnesses);

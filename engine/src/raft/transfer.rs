@@ -37,7 +37,7 @@ impl Group {
                 if peer.matched == last {
                     leader.timeout_now_due = true;
                 } else {
-                    peer.want(Wanted::Append);
+                    peer.schedule(Wanted::Append);
                 }
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {

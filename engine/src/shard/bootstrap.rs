@@ -2,7 +2,7 @@
 //!
 //! The caller gets its response when the group's first write is durable. Repeating a bootstrap call is not an error.
 
-use super::{Answer, BootstrapReply, Loaded, Shard};
+use super::{AdminResponse, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
 use crate::error::BootstrapError;
 use crate::raft::effects::{Input, Snapshot};
@@ -18,7 +18,8 @@ impl<P, R> Shard<P, R> {
         reply: BootstrapReply,
     ) {
         if let Err(error) = self.check_bootstrap(group, &membership) {
-            self.turn.answer(Answer::Bootstrap(reply, Err(error)));
+            self.turn
+                .respond(AdminResponse::Bootstrap(reply, Err(error)));
             return;
         }
         if self.membership_of(group).is_some() {
@@ -40,7 +41,8 @@ impl<P, R> Shard<P, R> {
         let checked =
             exists_error.map_or_else(|| self.check_bootstrap(group, &snapshot.membership), Err);
         if let Err(error) = checked {
-            self.turn.answer(Answer::Bootstrap(reply, Err(error)));
+            self.turn
+                .respond(AdminResponse::Bootstrap(reply, Err(error)));
             return;
         }
         // The description is the replica's metadata in the log. It marks the replica as joining until the snapshot is installed.
@@ -111,8 +113,7 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         membership: &Membership,
     ) -> Result<(), BootstrapError> {
-        // A fenced shard has stopped permanently, after a failure of the log or the state machine.
-        if let Some(error) = &self.turn.fenced {
+        if let Some(error) = &self.turn.fatal_error {
             return Err(BootstrapError::Fenced(error.clone()));
         }
         membership.check()?;

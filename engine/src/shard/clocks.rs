@@ -119,7 +119,7 @@ impl<P, R> Replica<P, R> {
         } else if self.clock.quiesced_until > 0 {
             let remaining_ticks = self.clock.quiesced_until.saturating_sub(tick);
             // A quiesced ("resting") core needs no ticks, only the number that remain until it wakes.
-            (self.raft).go_on_resting(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
+            (self.raft).advance_quiescence(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
     }
 
@@ -137,7 +137,7 @@ impl<P, R> Replica<P, R> {
     /// Chooses the replica's mode. Called after the shard has collected the core's output.
     pub(super) fn update_tick_mode(&mut self, turn: &mut Turn<P, R>) {
         // The number of ticks that the core can skip, or 0 if it is not quiesced.
-        let quiescence_ticks = self.raft.rest();
+        let quiescence_ticks = self.raft.quiescent_ticks();
         // A failed snapshot also needs ticks, because it is retried after a delay.
         let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
         if quiescence_ticks == 0 || is_busy {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::fetches::{Fetch, Fetched};
 use super::moving::Moved;
 use super::status::{GroupStatus, GroupSummary};
-use crate::apply::{Halted, Place};
+use crate::apply::{ApplyState, Halted};
 use crate::block::Block;
 use crate::error::{
     BootstrapError, ChangeMembershipError, JoinError, LeaveError, ProposeError, ReadError,
@@ -17,7 +17,7 @@ use crate::error::{
 use crate::events::GroupEvent;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
-use crate::raft::extensions::recovery::Seen;
+use crate::raft::extensions::recovery::RecoveryBasis;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
 use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
@@ -80,9 +80,9 @@ pub enum ShardInput<P, R> {
     Leave(GroupId, LeaveReply),
     /// Cancels the pending requests to join or leave the group.
     GiveUp(GroupId),
-    /// Forces a group that has lost its quorum to continue with only these members. [`Seen`] identifies the replica's state when
+    /// Forces a group that has lost its quorum to continue with only these members. [`RecoveryBasis`] is the replica's state when
     /// the operator inspected it. The request is refused if that state has changed since.
-    Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
+    Recover(GroupId, BTreeSet<NodeId>, RecoveryBasis, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
     /// Stops requesting leaderships until [`ShardInput::LeadAgain`], because this node is handing its leaderships to other nodes.
@@ -94,9 +94,9 @@ pub enum ShardInput<P, R> {
     /// Relieves this shard by moving one group to another shard. The first field is the destination shard. The second is the load
     /// to move, in thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The response to [`ApplyTask::Detach`]. [`Place`] is the group's apply state: its last applied entry and its waiting
+    /// The response to [`ApplyTask::Detach`]. [`ApplyState`] holds the group's last applied entry and its waiting
     /// proposals.
-    Detached(GroupId, Place<P>),
+    Detached(GroupId, ApplyState<P>),
     /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
     /// Compacts a group's log up to this index, but not beyond the state machine's durable state.
@@ -204,13 +204,13 @@ pub enum ApplyTask<P> {
     /// Returns the group's apply state in [`ShardInput::Detached`], because the group is moving to another shard.
     Detach(GroupId),
     /// Installs the apply state of a group that has moved here, or whose move was cancelled.
-    Attach(GroupId, Place<P>),
+    Attach(GroupId, ApplyState<P>),
     /// Fails all waiting proposals, because the shard has stopped and no more entries will come.
     GiveUp,
 }
 
 /// The result of an administrative request, with the callback that receives it.
-pub enum Answer {
+pub enum AdminResponse {
     /// The result of a bootstrap or an import.
     Bootstrap(BootstrapReply, Result<(), BootstrapError>),
     /// The result of a membership change.
@@ -223,7 +223,7 @@ pub enum Answer {
     Recover(RecoverReply, Result<(), RecoverError>),
 }
 
-impl Answer {
+impl AdminResponse {
     /// Calls the callback with the result.
     pub fn deliver(self) {
         match self {
@@ -260,7 +260,7 @@ pub struct TurnEffects<P, R> {
     /// Events for subscribers.
     pub events: Vec<GroupEvent>,
     /// Results of administrative requests.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<AdminResponse>,
     /// The peer addresses of each group. A list replaces the group's previous one, and is empty if the replica was removed.
     pub peers: Vec<(GroupId, Vec<(NodeId, PeerAddress)>)>,
     /// Addresses of nodes that no membership lists yet.

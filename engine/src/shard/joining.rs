@@ -1,21 +1,21 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
-//! A request is passed to the replica's Raft state machine, the **core**, as a [`Wish`]. The core then asks the leader. Meanwhile
-//! the callers wait in the replica's `transitions`, which hold the state of its unfinished operations.
+//! A request goes to the replica's Raft state machine, the **core**, as a [`DesiredMembership`]. The core asks the leader.
+//! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations.
 //!
 //! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
 //! This happens in two cases:
 //!
-//! - A **quarantined** replica may have lost a vote or an acknowledged entry. The core's `is_lost` reports this.
+//! - A **quarantined** replica may have lost a vote or an acknowledged entry.
 //! - An **uncounted** replica runs on a different data directory from the one that its group has recorded ([`super::rejoining`]).
 
 use super::replica::Replica;
 use super::turn::Turn;
-use super::{Answer, JoinReply, LeaveReply, Shard};
+use super::{AdminResponse, JoinReply, LeaveReply, Shard};
 use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError};
 use crate::raft::effects::Input;
-use crate::raft::extensions::joining::Wish;
+use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::lifecycle::Deletion;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::JoinRefusal;
@@ -49,10 +49,10 @@ impl Rejoin {
         self.leave_callers.as_ref().map(|_| &self.desired_member)
     }
 
-    /// Returns an error response for each waiting caller. Called when a failure of the log has fenced (stopped) the shard for good.
-    pub(super) fn fence(self, error: &LogError) -> impl Iterator<Item = Answer> {
-        let join = |(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(error.clone())));
-        let leave = |reply| Answer::Leave(reply, Err(LeaveError::Fenced(error.clone())));
+    /// Returns an error response for each waiting caller. Called when a failure of the log has stopped the shard for good.
+    pub(super) fn into_failures(self, error: &LogError) -> impl Iterator<Item = AdminResponse> {
+        let join = |(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(error.clone())));
+        let leave = |reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(error.clone())));
         let leave_callers = self.leave_callers.into_iter().flatten().map(leave);
         self.join_callers.into_iter().map(join).chain(leave_callers)
     }
@@ -65,9 +65,11 @@ impl<P, R> Replica<P, R> {
         let leave_callers = automatic_rejoin
             .as_ref()
             .map(|_| std::mem::take(&mut self.transitions().leave_callers));
-        // `wished_place` is the role and address that the replica is currently requesting.
-        let desired_member = automatic_rejoin
-            .or_else(|| self.raft.wished_place().filter(|_| self.raft.is_lost()))?;
+        let desired_member = automatic_rejoin.or_else(|| {
+            self.raft
+                .requested_member()
+                .filter(|_| self.raft.is_quarantined())
+        })?;
         let join_callers = std::mem::take(&mut self.transitions().join_callers);
         Some(Rejoin {
             desired_member,
@@ -80,7 +82,7 @@ impl<P, R> Replica<P, R> {
     /// - It knows a leader. It is then already a member, so the group must remove it first.
     /// - It is a witness (a voter without data) that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
-        let may_count_in_quorum = self.is_witness && self.raft.is_counted();
+        let may_count_in_quorum = self.is_witness && self.raft.may_count_as_member();
         let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
         is_allowed && !may_count_in_quorum && self.raft.leader().is_none()
     }
@@ -96,13 +98,13 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns a request to join with the former role and address, if the replica is quarantined and knows them.
-    pub(super) fn desired_after_quarantine(&self) -> Option<Wish> {
+    pub(super) fn desired_after_quarantine(&self) -> Option<DesiredMembership> {
         let members = &self.raft.membership().members;
         let desired_member = members.get(&self.raft.node());
         desired_member
-            .filter(|_| self.raft.is_lost())
+            .filter(|_| self.raft.is_quarantined())
             .cloned()
-            .map(Wish::Join)
+            .map(DesiredMembership::Join)
     }
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
@@ -113,14 +115,14 @@ impl<P, R> Replica<P, R> {
             return self.mark_dirty(turn);
         }
         if let Some(error) = self.leave_error() {
-            turn.answer(Answer::Leave(reply, Err(error)));
+            turn.respond(AdminResponse::Leave(reply, Err(error)));
             return;
         }
         self.transitions().leave_callers.push(reply);
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
-            self.step(turn, Input::Wish(Some(Wish::Leave)));
+            self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
         }
     }
 
@@ -131,7 +133,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
         // An automatic rejoin continues.
-        let automatic_rejoin = self.raft.rejoins_as().cloned().map(Wish::Join);
+        let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
         self.step(
             turn,
             Input::Wish(automatic_rejoin.or_else(|| self.desired_after_quarantine())),
@@ -155,14 +157,14 @@ impl<P, R> Replica<P, R> {
     ) {
         if let Some(reason) = refused {
             let refused = self.transitions().join_callers.drain(..);
-            let refused = refused.map(|(_, reply)| Answer::Join(reply, Err(reason.into())));
+            let refused = refused.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
             turn.out.answers.extend(refused);
             if self.raft.rejoins_as().is_some() {
                 self.on_rejoin_refused(turn, reason);
             } else if self.transitions().leave_callers.is_empty() {
                 self.cancel_join_or_leave(turn);
             } else {
-                self.step(turn, Input::Wish(Some(Wish::Leave)));
+                self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
             }
             return;
         }
@@ -171,13 +173,12 @@ impl<P, R> Replica<P, R> {
             return;
         };
         // The core sends only the last caller's request. Once that has succeeded, callers that want another role are refused.
-        // `has_place` tells whether the replica is now a member with the requested role and address.
         let last_request = transitions
             .join_callers
             .last()
             .map(|(desired_member, _)| desired_member);
         let granted_role = last_request
-            .filter(|desired_member| raft.has_place(desired_member))
+            .filter(|desired_member| raft.is_member_as(desired_member))
             .map(|desired_member| desired_member.role);
         let wants_other_role =
             |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
@@ -186,10 +187,10 @@ impl<P, R> Replica<P, R> {
         let refusal = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
-            .extend(conflicting.map(|(_, reply)| Answer::Join(reply, refusal())));
+            .extend(conflicting.map(|(_, reply)| AdminResponse::Join(reply, refusal())));
         let joined = (transitions.join_callers)
-            .extract_if(.., |(desired_member, _)| raft.has_place(desired_member));
-        let joined = joined.map(|(_, reply)| Answer::Join(reply, Ok(())));
+            .extract_if(.., |(desired_member, _)| raft.is_member_as(desired_member));
+        let joined = joined.map(|(_, reply)| AdminResponse::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
     }
 }
@@ -200,7 +201,7 @@ impl<P, R> Shard<P, R> {
         let member = match self.check_join(group, &membership) {
             Ok(member) => member,
             Err(error) => {
-                self.turn.answer(Answer::Join(reply, Err(error)));
+                self.turn.respond(AdminResponse::Join(reply, Err(error)));
                 return;
             }
         };
@@ -227,7 +228,7 @@ impl<P, R> Shard<P, R> {
 
     /// Validates a request to join. Returns the role and address that it names for this node.
     fn check_join(&self, group: GroupId, membership: &Membership) -> Result<Member, JoinError> {
-        if let Some(error) = &self.turn.fenced {
+        if let Some(error) = &self.turn.fatal_error {
             return Err(JoinError::Fenced(error.clone()));
         }
         membership.check()?;
@@ -316,7 +317,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let turn = &mut self.turn;
-        let result = if let Some(error) = &turn.fenced {
+        let result = if let Some(error) = &turn.fatal_error {
             Err(LeaveError::Fenced(error.clone()))
         } else if let Some(removing) = self.removing.get_mut(&group) {
             if !removing.has_deletion_failed {
@@ -330,6 +331,6 @@ impl<P, R> Shard<P, R> {
             let has_left = self.left.contains_key(&group);
             has_left.then_some(()).ok_or(LeaveError::NotAMember(group))
         };
-        turn.answer(Answer::Leave(reply, result));
+        turn.respond(AdminResponse::Leave(reply, result));
     }
 }

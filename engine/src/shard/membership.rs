@@ -19,7 +19,7 @@ use bytes::Bytes;
 use super::replica::Replica;
 use super::transitions::Transitions;
 use super::turn::Turn;
-use super::{Answer, ApplyTask, MembershipReply, Shard};
+use super::{AdminResponse, ApplyTask, MembershipReply, Shard};
 use crate::block::{Block, EntryKind};
 use crate::description::Description;
 use crate::error::ChangeMembershipError;
@@ -38,13 +38,12 @@ impl<P, R> Shard<P, R> {
         reply: MembershipReply,
     ) {
         let turn = &mut self.turn;
-        // A shard is fenced once a fatal error has stopped it permanently.
-        let error = match (&turn.fenced, self.groups.get_mut(&group)) {
+        let error = match (&turn.fatal_error, self.groups.get_mut(&group)) {
             (Some(error), _) => ChangeMembershipError::Fenced(error.clone()),
             (None, None) => ChangeMembershipError::UnknownGroup(group),
             (None, Some(replica)) => return replica.on_change_membership(turn, change, reply),
         };
-        turn.answer(Answer::Membership(reply, Err(error)));
+        turn.respond(AdminResponse::Membership(reply, Err(error)));
     }
 
     /// Runs step 2 for all groups that reached a change in the previous turn.
@@ -78,9 +77,9 @@ impl AppendedChange {
     }
 
     /// Returns the response for the caller: the resulting membership, or an unknown outcome if the change is not in effect.
-    pub(super) fn into_answer(self) -> Answer {
+    pub(super) fn into_response(self) -> AdminResponse {
         let result = self.membership.ok_or(ChangeMembershipError::Unknown);
-        Answer::Membership(self.reply, result)
+        AdminResponse::Membership(self.reply, result)
     }
 }
 
@@ -229,7 +228,7 @@ impl<P, R> Replica<P, R> {
     fn refuse_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
         let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
         let refused = refused.into_iter().map(|appended| {
-            Answer::Membership(appended.reply, Err(ChangeMembershipError::Refused))
+            AdminResponse::Membership(appended.reply, Err(ChangeMembershipError::Refused))
         });
         turn.out.answers.extend(refused);
     }
@@ -241,7 +240,7 @@ impl<P, R> Replica<P, R> {
         }
         let is_in_effect = |appended: &AppendedChange| appended.membership.is_some();
         let changes = self.take_changes(applied, is_in_effect);
-        let answers = changes.into_iter().map(AppendedChange::into_answer);
+        let answers = changes.into_iter().map(AppendedChange::into_response);
         turn.out.answers.extend(answers);
     }
 

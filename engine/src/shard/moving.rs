@@ -1,7 +1,7 @@
 //! Moves a group from an overloaded shard to another shard of the same node.
 //!
 //! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That
-//! worker keeps each group's **apply state** ([`Place`]): its last applied entry and its waiting proposals. The apply state moves
+//! worker keeps each group's [`ApplyState`]: its last applied entry and its waiting proposals. The apply state moves
 //! with the group, in three steps:
 //!
 //! ```text
@@ -20,7 +20,7 @@ use super::clocks::Clock;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
-use crate::apply::Place;
+use crate::apply::ApplyState;
 use crate::error::ProposeError;
 use crate::raft::lifecycle::Phase;
 use crate::raft::message::Message;
@@ -40,14 +40,14 @@ pub(super) struct Moving<P, R> {
     /// The destination shard.
     to: u32,
     /// The tick in which the apply stage returned the group's apply state, and that state. Inputs are queued once this is set.
-    apply_state: Option<(u64, Place<P>)>,
+    apply_state: Option<(u64, ApplyState<P>)>,
     queued_inputs: Vec<ShardInput<P, R>>,
 }
 
 /// A replica in transit between two shards, with all the state that the source shard had for it.
 pub struct Moved<P, R> {
     replica: Replica<P, R>,
-    apply_state: Place<P>,
+    apply_state: ApplyState<P>,
     /// The tick count of the source shard.
     ticks: u64,
     /// The next request number of the source shard. A replica's request numbers must keep increasing.
@@ -112,11 +112,11 @@ impl<P, R> Replica<P, R> {
             && self.snapshots.running_tasks() == 0
             && self.failure().is_none()
             && self.raft.phase() == Phase::Member
-            && !self.raft.is_resting()
+            && !self.raft.is_quiesced()
     }
 
     /// Returns the apply state to the apply stage, and registers the proposals that were appended meanwhile.
-    fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: Place<P>) {
+    fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: ApplyState<P>) {
         turn.out
             .apply
             .push(ApplyTask::Attach(self.group, apply_state));
@@ -171,7 +171,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn on_move(&mut self, group: GroupId, to: u32) {
         let Self { groups, turn, .. } = self;
         let is_possible = self.moving.is_none()
-            && turn.fenced.is_none() // the shard has not failed
+            && turn.fatal_error.is_none()
             && to != self.id
             && to < turn.config.shards
             && !turn.scheduled_removals.contains_key(&group);
@@ -210,7 +210,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Receives a group's apply state from the apply stage.
-    pub(super) fn on_detached(&mut self, group: GroupId, apply_state: Place<P>) {
+    pub(super) fn on_detached(&mut self, group: GroupId, apply_state: ApplyState<P>) {
         let ticks = self.turn.ticks;
         match self.moving.as_mut().filter(|moving| moving.group == group) {
             Some(moving) => moving.apply_state = Some((ticks, apply_state)),
@@ -219,7 +219,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Fails the proposals that wait in this apply state, with an unknown outcome.
-    fn fail_waiting_proposals(&mut self, apply_state: Place<P>) {
+    fn fail_waiting_proposals(&mut self, apply_state: ApplyState<P>) {
         let waiters = apply_state.into_waiters();
         let unknown = waiters.map(|waiter| (waiter, ProposeError::Unknown));
         self.turn.out.refused.extend(unknown);
@@ -261,7 +261,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Runs step 3: sends the replica and its queued inputs to the destination shard.
-    fn complete_move(&mut self, moving: Moving<P, R>, apply_state: Place<P>) {
+    fn complete_move(&mut self, moving: Moving<P, R>, apply_state: ApplyState<P>) {
         let Moving {
             group,
             to,
@@ -309,9 +309,9 @@ impl<P, R> Shard<P, R> {
         turn.running_transfers.extend(running_transfers);
         turn.clocks.add_moved(group);
         replica.maybe_request_leadership(turn);
-        // `fenced` is set if a fatal error has stopped this shard. The arriving replica then stops too.
-        if let Some(error) = turn.fenced.clone() {
-            replica.fence(turn, &error);
+        // If this shard has stopped, the arriving replica stops too.
+        if let Some(error) = turn.fatal_error.clone() {
+            replica.on_fatal_error(turn, &error);
             self.fail_waiting_proposals(apply_state);
         } else {
             replica.attach(turn, apply_state);

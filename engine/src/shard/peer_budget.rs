@@ -109,13 +109,13 @@ impl PeerBudget {
     }
 
     /// Returns the groups of all shards whose backlogs do not fit into the budget. The cheapest backlogs are kept first.
-    /// `room` says whether the log's disk is full.
-    pub(super) fn groups_over_budget(&self, threshold_bytes: u64, room: Room) -> Vec<GroupId> {
+    /// `log_space` says whether the log's disk is full.
+    pub(super) fn groups_over_budget(&self, threshold_bytes: u64, log_space: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
         let mut remaining_bytes = (threshold_bytes.saturating_mul(BUDGET_IN_THRESHOLDS))
             .saturating_add(state_sizes.max().unwrap_or(0))
-            .min(self.spare_bytes(room) / 2)
+            .min(self.spare_bytes(log_space) / 2)
             .max(MIN_BUDGET_BYTES.min(threshold_bytes / 4));
         backlogs.sort_by_cached_key(|(_, backlog)| backlog.cost());
         let mut groups_over_budget = Vec::new();
@@ -129,8 +129,8 @@ impl PeerBudget {
     }
 
     /// Returns the free disk space that optional work may use.
-    fn spare_bytes(&self, room: Room) -> u64 {
-        match room {
+    fn spare_bytes(&self, log_space: Room) -> u64 {
+        match log_space {
             Room::Full => 0,
             Room::Free | Room::Busy => self.account.room(Priority::Optional),
         }

@@ -40,8 +40,8 @@ impl<P, R> Replica<P, R> {
     /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
         // A request that is already scheduled (its tick is not 0) keeps its delay. If this node should no longer ask for the
-        // leadership (`misses_leadership` is false), the call only cancels that request.
-        if self.leadership_request_tick == 0 || !self.raft.misses_leadership() {
+        // leadership, the call only cancels that request.
+        if self.leadership_request_tick == 0 || !self.raft.should_request_leadership() {
             self.schedule_leadership_request(turn, 0);
         }
     }
@@ -99,7 +99,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the node and the replica are healthy enough to lead. `Room::Free` means that the log accepts new entries.
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
         let is_healthy =
-            !turn.leadership_requests.is_suspended && turn.room_of(self.group) == Room::Free;
+            !turn.leadership_requests.is_suspended && turn.log_space_for(self.group) == Room::Free;
         is_healthy && self.failure().is_none() && !self.awaits_state()
     }
 
@@ -107,7 +107,7 @@ impl<P, R> Replica<P, R> {
     fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
         let delay = u64::from(turn.config.lead_again_ticks) << attempts.min(MAX_DOUBLINGS);
         self.leadership_request_tick = 0;
-        if delay > 0 && self.raft.misses_leadership() {
+        if delay > 0 && self.raft.should_request_leadership() {
             self.leadership_request_tick = turn.ticks + delay;
             turn.leadership_requests.scheduled.insert((
                 self.leadership_request_tick,
@@ -170,7 +170,7 @@ impl<P, R> Shard<P, R> {
             else {
                 continue; // the replica was removed, or its request was rescheduled
             };
-            let may_request = replica.raft.misses_leadership() && replica.can_lead(turn);
+            let may_request = replica.raft.should_request_leadership() && replica.can_lead(turn);
             if may_request && !turn.leader_balance.lock().record_preferred_request(group) {
                 // The node already leads as many groups as its limit allows. The delay is not doubled for that.
                 replica.schedule_leadership_request(turn, attempts);
@@ -201,7 +201,7 @@ impl<P, R> Shard<P, R> {
                 replica.raft.request_leadership(); // the leader may offer the group again
                 replica.mark_dirty(turn);
             }
-            replica.raft.forget_hand_over(); // clears the record of the leadership transfer
+            replica.raft.clear_transfer_record();
             replica.update_leader_balance(turn);
             replica.schedule_leadership_request(turn, 0); // no failed attempts yet
         }

@@ -5,29 +5,29 @@
 
 use std::collections::BTreeSet;
 
-use super::{Answer, RecoverReply, Shard};
+use super::{AdminResponse, RecoverReply, Shard};
 use crate::error::RecoverError;
 use crate::raft::effects::Input;
-use crate::raft::extensions::recovery::Seen;
+use crate::raft::extensions::recovery::RecoveryBasis;
 use crate::types::{GroupId, NodeId};
 
 impl<P, R> Shard<P, R> {
     /// Starts a quorum recovery with these survivors. The response is immediate, and the group's status shows the progress.
     ///
-    /// `seen` identifies the state of the replica on which the operator has based the decision. The request is refused if that
-    /// state has changed, or if the shard is fenced (stopped by a failure of its log or state machine).
+    /// `basis` identifies the state of the replica on which the operator has based the decision. The request is refused if that
+    /// state has changed, or if the shard has stopped after a fatal error.
     pub(super) fn on_recover(
         &mut self,
         group: GroupId,
         survivors: BTreeSet<NodeId>,
-        seen: Seen,
+        basis: RecoveryBasis,
         reply: RecoverReply,
     ) {
-        let checked = match (&self.turn.fenced, self.groups.get(&group)) {
+        let checked = match (&self.turn.fatal_error, self.groups.get(&group)) {
             (Some(error), _) => Err(RecoverError::Fenced(error.clone())),
             (None, None) => Err(RecoverError::UnknownGroup(group)),
             (None, Some(replica)) => {
-                (replica.raft.check_recovery(&survivors, seen)).map_err(RecoverError::Refused)
+                (replica.raft.check_recovery(&survivors, basis)).map_err(RecoverError::Refused)
             }
         };
         if checked.is_ok() {
@@ -36,6 +36,6 @@ impl<P, R> Shard<P, R> {
                 replica.step(turn, Input::Recover(survivors));
             });
         }
-        self.turn.answer(Answer::Recover(reply, checked));
+        self.turn.respond(AdminResponse::Recover(reply, checked));
     }
 }

@@ -10,7 +10,7 @@
 //! after a restart. Otherwise a node that restarts as a learner would never be promoted, and the group would lack a voter.
 //!
 //! By default, the replica requests the role and address that its group has recorded. A `Join` call can name others, and a
-//! `Bootstrap` call can name a new address. The Raft core receives them as a [`Wish`], and sends the join requests.
+//! `Bootstrap` call can name a new address. The Raft core receives them as a [`DesiredMembership`], and sends the join requests.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -18,7 +18,7 @@ use super::replica::Replica;
 use super::turn::Turn;
 use crate::events::GroupEvent;
 use crate::raft::effects::Input;
-use crate::raft::extensions::joining::Wish;
+use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::{Member, Membership};
 use crate::raft::message::{Envelope, JoinRefusal, Message};
@@ -42,8 +42,7 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the reason why the replica does not serve during its rejoin.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
-        // `is_lost` means that the replica may have lost a vote or an acknowledged entry.
-        if self.raft.is_lost() {
+        if self.raft.is_quarantined() {
             Withdrawal::RolledBack
         } else {
             Withdrawal::Uncounted
@@ -61,12 +60,12 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Continues the rejoin of a new or restored replica, unless it already has the desired role and address (`has_place`).
+    /// Continues the rejoin of a new or restored replica, unless it already has the desired role and address.
     ///
     /// A completed rejoin can reach this function, because the desired role and address stay in the stored metadata until the next
     /// membership change.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
-        if self.raft.has_place(&desired_member) {
+        if self.raft.is_member_as(&desired_member) {
             return;
         }
         self.raft.set_rejoins_as(Some(desired_member.clone()));
@@ -76,7 +75,10 @@ impl<P, R> Replica<P, R> {
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
-        self.step(turn, Input::Wish(Some(Wish::Join(desired_member))));
+        self.step(
+            turn,
+            Input::Wish(Some(DesiredMembership::Join(desired_member))),
+        );
     }
 
     /// Handles a peer's request to join.
@@ -103,7 +105,10 @@ impl<P, R> Replica<P, R> {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
         }
-        self.step(turn, Input::Wish(Some(Wish::Join(desired_member))));
+        self.step(
+            turn,
+            Input::Wish(Some(DesiredMembership::Join(desired_member))),
+        );
     }
 
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
@@ -116,7 +121,7 @@ impl<P, R> Replica<P, R> {
         } else if self
             .raft
             .rejoins_as()
-            .is_some_and(|desired_member| self.raft.has_place(desired_member))
+            .is_some_and(|desired_member| self.raft.is_member_as(desired_member))
         {
             tracing::info!(group = %self.group, "the group counts this replica again");
             self.end_rejoin(turn);
@@ -150,7 +155,8 @@ impl<P, R> Replica<P, R> {
         if reason == JoinRefusal::OtherRole || !self.transitions().leave_callers.is_empty() {
             self.end_rejoin(turn);
         } else if let Some(desired_member) = self.raft.rejoins_as().cloned() {
-            self.raft.retry_membership_later(Wish::Join(desired_member));
+            self.raft
+                .retry_membership_later(DesiredMembership::Join(desired_member));
         }
     }
 
@@ -158,7 +164,7 @@ impl<P, R> Replica<P, R> {
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
         if !self.transitions().leave_callers.is_empty() {
-            self.step(turn, Input::Wish(Some(Wish::Leave)));
+            self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
             turn.out.wants_turn = true;
         }
     }

@@ -18,7 +18,7 @@ use super::joining::Rejoin;
 use super::membership::changed_nodes;
 use super::replica::Replica;
 use super::turn::Turn;
-use super::{Answer, ApplyTask, BatchInFlight, LeaveReply, Shard};
+use super::{AdminResponse, ApplyTask, BatchInFlight, LeaveReply, Shard};
 use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError, ReadError};
 use crate::events::GroupEvent;
@@ -102,7 +102,7 @@ impl<P, R> Replica<P, R> {
         self.fail_requests(turn, &ReadError::UnknownGroup(group));
         for (_, reply) in self.transitions().join_callers.drain(..) {
             let removed = Err(JoinError::Removed(group));
-            turn.answer(Answer::Join(reply, removed));
+            turn.respond(AdminResponse::Join(reply, removed));
         }
     }
 }
@@ -205,7 +205,7 @@ impl<P, R> Shard<P, R> {
 
     /// Starts to delete the replicas that were scheduled for deletion in the previous turn (iteration of the shard's loop).
     pub(super) fn start_scheduled_removals(&mut self) {
-        if self.turn.fenced.is_some() {
+        if self.turn.fatal_error.is_some() {
             return; // a fatal error has stopped the shard
         }
         let scheduled = std::mem::take(&mut self.turn.scheduled_removals);
@@ -238,7 +238,7 @@ impl<P, R> Shard<P, R> {
         if replica.raft.rejoins_as().is_none() {
             replica.emit_removal(&mut self.turn, &membership);
         }
-        let was_quarantined = replica.raft.is_lost();
+        let was_quarantined = replica.raft.is_quarantined();
         let running_tasks = replica.snapshots.running_tasks();
         let rejoin = replica.take_rejoin();
         let leave_callers = std::mem::take(&mut replica.transitions().leave_callers);
@@ -325,7 +325,7 @@ impl<P, R> Shard<P, R> {
             SnapshotDone::NotRemoved => {
                 removing.has_deletion_failed = true;
                 let leave_callers = removing.leave_callers.drain(..); // the replica is already removed from the log
-                let responses = leave_callers.map(|reply| Answer::Leave(reply, Ok(())));
+                let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));
                 self.turn.out.answers.extend(responses);
             }
             // The deletion does not wait for the verification of a file, or for the deletion of orphan snapshots.
@@ -346,7 +346,7 @@ impl<P, R> Shard<P, R> {
             self.left.insert(group, (hard_state, membership.into()));
         }
         let leave_callers = removing.leave_callers.into_iter();
-        let responses = leave_callers.map(|reply| Answer::Leave(reply, Ok(())));
+        let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));
         self.turn.out.answers.extend(responses);
         match (removing.rejoin, self.orphan_snapshots.get_mut(&group)) {
             (Some(rejoin), Some(orphan_snapshots)) => {
@@ -385,12 +385,12 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Fails the callers that wait for a deletion or a rejoin, because a log failure has fenced (permanently stopped) the shard.
-    pub(super) fn fence_removals(&mut self, error: &crate::traits::LogError) {
+    /// Fails the callers that wait for a deletion or a rejoin, because a log failure has permanently stopped the shard.
+    pub(super) fn fail_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
             let leave_callers = removing.leave_callers.drain(..);
             let fenced = || Err(LeaveError::Fenced(error.clone()));
-            let fenced = leave_callers.map(|reply| Answer::Leave(reply, fenced()));
+            let fenced = leave_callers.map(|reply| AdminResponse::Leave(reply, fenced()));
             self.turn.out.answers.extend(fenced);
         }
         let removing = self.removing.values_mut();
@@ -400,7 +400,7 @@ impl<P, R> Shard<P, R> {
             orphan_snapshots.filter_map(|orphan_snapshots| Some(orphan_snapshots.rejoin.take()?.0));
         let fenced = removing
             .chain(orphan_snapshots)
-            .flat_map(|rejoin| rejoin.fence(error));
+            .flat_map(|rejoin| rejoin.into_failures(error));
         self.turn.out.answers.extend(fenced);
     }
 

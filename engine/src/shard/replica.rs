@@ -20,7 +20,7 @@ use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
 use super::transitions::Transitions;
 use super::turn::Turn;
-use super::{Answer, BatchInFlight, Writes};
+use super::{AdminResponse, BatchInFlight, Writes};
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
@@ -158,7 +158,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
         self.pass_skipped_ticks(turn.ticks);
         self.raft.set_time(turn.now);
-        self.raft.set_room(turn.room_of(self.group)); // whether the log has space for new entries
+        self.raft.set_log_space(turn.log_space_for(self.group));
         self.raft.check_leader_silence(&turn.silence.silent, &input);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.before_input(&self.raft, &input));
@@ -286,22 +286,23 @@ impl<P, R> Replica<P, R> {
             .map(|(requested_at, reply)| AppendedChange::new(reply, requested_at, Term::ZERO));
         let changes =
             changes.chain(std::mem::take(&mut transitions.appended_changes).into_values());
-        out.answers.extend(changes.map(AppendedChange::into_answer));
+        out.answers
+            .extend(changes.map(AppendedChange::into_response));
     }
 
     /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
-    pub(super) fn fence(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
+    pub(super) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());
         let fenced = || error.clone();
         let join_callers = transitions.join_callers.drain(..);
-        let join_callers =
-            join_callers.map(|(_, reply)| Answer::Join(reply, Err(JoinError::Fenced(fenced()))));
+        let join_callers = join_callers
+            .map(|(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(fenced()))));
         let leave_callers = transitions.leave_callers.drain(..);
-        let leave_callers =
-            leave_callers.map(|reply| Answer::Leave(reply, Err(LeaveError::Fenced(fenced()))));
+        let leave_callers = leave_callers
+            .map(|reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(fenced()))));
         out.answers.extend(join_callers.chain(leave_callers));
-        out.send.extend(self.raft.last_call()); // these messages wake idle peers, so that they stop relying on this node
+        out.send.extend(self.raft.wake_ups_before_stop()); // these messages wake idle peers, so that they stop relying on this node
         out.events.push(GroupEvent::LeaderUpdated {
             group: self.group,
             term: self.raft.term(),
@@ -336,7 +337,7 @@ impl<P, R> Replica<P, R> {
             .take_effects_buffer(&mut source)
             .unwrap_or_default();
         // The core reports its bytes in the apply stage, and whether more committed entries are ready to follow.
-        let (applying_bytes, has_more) = self.raft.at_apply();
+        let (applying_bytes, has_more) = self.raft.apply_backlog();
         let waits_for_budget = has_more && !has_capacity;
         (turn.apply_budget).update_usage(
             self.group,

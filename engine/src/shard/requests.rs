@@ -12,7 +12,7 @@ use super::membership::AppendedChange;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
-use super::{Answer, ApplyTask, Shard};
+use super::{AdminResponse, ApplyTask, Shard};
 use crate::error::{ChangeMembershipError, ProposeError, ReadError};
 use crate::raft::RoleName;
 use crate::raft::effects::{Input, ProposalOutcome, Refusal};
@@ -130,12 +130,12 @@ impl<P, R> Replica<P, R> {
                 (transitions.proposed_changes.first_entry()).filter(|e| e.get().0 <= cutoff_tick)
         {
             let unknown = Err(ChangeMembershipError::Unknown);
-            turn.answer(Answer::Membership(entry.remove().1, unknown));
+            turn.respond(AdminResponse::Membership(entry.remove().1, unknown));
         }
         let appended = self.take_changes(Index(u64::MAX), |appended| {
             appended.requested_at <= cutoff_tick
         });
-        let unknown = appended.into_iter().map(AppendedChange::into_answer);
+        let unknown = appended.into_iter().map(AppendedChange::into_response);
         turn.out.answers.extend(unknown);
         let timed_out = self.take_readers_until(cutoff_tick).into_iter();
         let timed_out = timed_out.map(|reader| (reader, Err(ReadError::Lost)));
@@ -204,7 +204,7 @@ impl<P, R> Replica<P, R> {
             return false;
         };
         // `Room` says whether the log has space for new entries.
-        let reason = match turn.room_of(self.group) {
+        let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
         };
@@ -293,7 +293,7 @@ impl<P, R> Replica<P, R> {
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers
-                        .extend(completed.map(AppendedChange::into_answer));
+                        .extend(completed.map(AppendedChange::into_response));
                 }
             }
             ProposalOutcome::Refused { request, reason } => {
@@ -303,7 +303,7 @@ impl<P, R> Replica<P, R> {
                     self.transitions().proposed_changes.remove(&request)
                 {
                     let refused = Err(ChangeMembershipError::NotAccepted(reason));
-                    turn.answer(Answer::Membership(reply, refused));
+                    turn.respond(AdminResponse::Membership(reply, refused));
                 }
             }
         }
@@ -362,9 +362,9 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Queues a proposal, or refuses it if the shard is fenced (stopped by a failure of its log or state machine).
+    /// Queues a proposal, or refuses it if the shard has stopped after a fatal error.
     pub(super) fn on_propose(&mut self, group: GroupId, payload: Bytes, waiter: P) {
-        match &self.turn.fenced {
+        match &self.turn.fatal_error {
             Some(error) => self
                 .turn
                 .out
@@ -375,7 +375,7 @@ impl<P, R> Shard<P, R> {
     }
 
     pub(super) fn on_read(&mut self, group: GroupId, waiter: R) {
-        match &self.turn.fenced {
+        match &self.turn.fatal_error {
             Some(error) => self
                 .turn
                 .out

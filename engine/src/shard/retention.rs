@@ -193,7 +193,8 @@ impl<P, R> Replica<P, R> {
         // On a follower, the leader has the state. A leader looks for a voter with data that has reached `index` (a lag of 0).
         let mut peers = raft.progress();
         raft.leader().is_some_and(|leader| leader != raft.node())
-            || peers.any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_near(index, 0))
+            || peers
+                .any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_within_lag(index, 0))
     }
 
     /// Compacts the backlog as far as the peers allow, and deletes the snapshot files that have expired.
@@ -293,7 +294,7 @@ impl<P, R> Shard<P, R> {
             .should_free_space(&mut turn.space_refusals_seen);
         let sweep = Sweep {
             period: tick * ticks,
-            grace: if is_space_low || turn.room == Room::Full {
+            grace: if is_space_low || turn.log_space == Room::Full {
                 SHORT_FILE_GRACE
             } else {
                 FILE_GRACE
@@ -320,7 +321,7 @@ impl<P, R> Shard<P, R> {
         let backlogs = turn.groups_to_sweep.iter().filter_map(backlog).collect();
         turn.peer_budget.report(self.id, backlogs);
         let groups_over_budget =
-            (turn.peer_budget).groups_over_budget(turn.config.snapshot_bytes, turn.room);
+            (turn.peer_budget).groups_over_budget(turn.config.snapshot_bytes, turn.log_space);
         let mut has_compacted = false;
         for group in groups_over_budget {
             self.with_replica(group, |replica, turn| {

@@ -606,7 +606,7 @@ impl<P, R> Replica<P, R> {
             std::mem::replace(&mut self.transitions().appended_changes, later).into_values();
         turn.out
             .answers
-            .extend(superseded.map(AppendedChange::into_answer));
+            .extend(superseded.map(AppendedChange::into_response));
         // A replica that is rejoining its group must keep its desired role and address in the new metadata.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;

@@ -1,6 +1,6 @@
 //! Reports the status of a shard's replicas: in detail for operators, and as a summary for monitoring.
 //!
-//! A shard is **fenced** after its log or state machine has failed. It then sends no messages, and reports no leader.
+//! A shard stops permanently when its log or state machine fails. It then sends no messages, and reports no leader.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::Shard;
 use super::refill::Failure;
 use super::replica::Replica;
 use crate::raft::RoleName;
-use crate::raft::extensions::recovery::Seen;
+use crate::raft::extensions::recovery::RecoveryBasis;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::progress::ProgressState;
 use crate::state_machine::GroupError;
@@ -47,7 +47,7 @@ pub struct GroupStatus {
     pub failure: Option<GroupError>,
     /// A fingerprint of the replica's state. An operator passes it with a request to recover a group that has lost its quorum.
     /// That request is refused if the state has changed since.
-    pub seen: Seen,
+    pub seen: RecoveryBasis,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
 }
@@ -117,7 +117,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn summaries(&self, reachable_peers: &[NodeId]) -> Vec<GroupSummary> {
         let is_reachable =
             |node: &NodeId| *node == self.turn.config.node || reachable_peers.contains(node);
-        let is_fenced = self.turn.fenced.is_some();
+        let has_failed = self.turn.fatal_error.is_some();
         let summary = |(group, replica): (GroupId, &Replica<P, R>)| {
             let raft = &replica.raft;
             let (voters, commit) = (&raft.configuration().voters, raft.log().commit());
@@ -130,11 +130,11 @@ impl<P, R> Shard<P, R> {
             });
             GroupSummary {
                 group,
-                leader: raft.leader().filter(|_| !is_fenced),
+                leader: raft.leader().filter(|_| !has_failed),
                 has_quorum: voters.iter().filter(|node| is_reachable(node)).count()
                     > voters.len() / 2,
                 is_complete: raft.membership().members.keys().all(is_reachable),
-                is_resting: raft.is_resting() && !is_fenced,
+                is_resting: raft.is_quiesced() && !has_failed,
                 is_halted: replica.reported_failure().is_some(),
                 unapplied: commit.0.saturating_sub(raft.log().applied().0),
                 lag: lags.max().unwrap_or(0),
@@ -168,17 +168,17 @@ impl<P, R> Shard<P, R> {
             is_reached: !progress.is_cut_off(),
         });
         let own_member = raft.membership().members.get(&self.turn.config.node);
-        let is_fenced = self.turn.fenced.is_some();
+        let has_failed = self.turn.fatal_error.is_some();
         GroupStatus {
             group,
-            role: if is_fenced {
+            role: if has_failed {
                 RoleName::Follower
             } else {
                 raft.role()
             },
             member_role: own_member.map(|member| member.role),
             term: raft.term(),
-            leader: raft.leader().filter(|_| !is_fenced),
+            leader: raft.leader().filter(|_| !has_failed),
             commit: raft.log().commit(),
             applied: raft.log().applied(),
             first: raft.log().first(),
@@ -186,9 +186,9 @@ impl<P, R> Shard<P, R> {
             snapshot: replica.snapshots.index(),
             membership: raft.membership().clone(),
             is_joining: raft.is_joining(),
-            is_resting: raft.is_resting() && !is_fenced,
+            is_resting: raft.is_quiesced() && !has_failed,
             failure: replica.reported_failure(),
-            seen: raft.seen(),
+            seen: raft.recovery_basis(),
             followers: followers.collect(),
         }
     }

@@ -59,20 +59,20 @@ impl Supervision {
         self.first_control_group.get().is_some()
     }
 
-    /// Returns whether the log has space for a group's new entries. `room` is the log's result for an ordinary group.
+    /// Returns whether the log has space for a group's new entries. `log_space` is the log's result for an ordinary group.
     ///
     /// The log keeps a reserve of space for the time when the disk is full. The control plane's groups may use it, because their
     /// commands free space. A group for which [`Log::has_reserve_for`] is true may use it too.
-    pub(crate) fn room_of(&self, group: GroupId, room: Room, log: &dyn Log) -> Room {
+    pub(crate) fn log_space_for(&self, group: GroupId, log_space: Room, log: &dyn Log) -> Room {
         let is_control_group = || {
             self.first_control_group
                 .get()
                 .is_some_and(|first| *first <= group)
         };
-        match room {
+        match log_space {
             Room::Full if is_control_group() && log.has_reserve() => Room::Free,
             Room::Full if log.has_reserve_for(group) => Room::Free,
-            Room::Free | Room::Busy | Room::Full => room,
+            Room::Free | Room::Busy | Room::Full => log_space,
         }
     }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::apply_budget::ApplyBudget;
 use super::cache_budget::CacheBudget;
 use super::clocks::Clocks;
-use super::effects::{Answer, TurnEffects};
+use super::effects::{AdminResponse, TurnEffects};
 use super::fetches::Fetches;
 use super::leader_balance::LeaderBalance;
 use super::pacing::LogSharing;
@@ -52,14 +52,14 @@ pub(super) struct Turn<P, R> {
     pub durable_ticket: u64,
     /// The latest clock reading that the shard has received.
     pub now: Moment,
-    /// Whether the log had space ("room") for new entries at the start of the turn.
-    pub room: Room,
+    /// Whether the log had space for new entries at the start of the turn.
+    pub log_space: Room,
     /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
     pub is_over_uncommitted_budget: bool,
     /// Whether several groups have written to the log recently. A leader then delays the proposals of a busy group.
     pub log_sharing: LogSharing,
-    /// The error that has fenced (permanently stopped) the shard. The shard then acknowledges and serves nothing.
-    pub fenced: Option<LogError>,
+    /// The error that has permanently stopped the shard. The shard then acknowledges and serves nothing.
+    pub fatal_error: Option<LogError>,
     /// The next request number. It starts at a random value, so that a response to a request from before a restart is not
     /// mistaken for a response to a new one.
     pub next_request: u64,
@@ -135,10 +135,10 @@ impl<P, R> Turn<P, R> {
             ticks: 0,
             durable_ticket: 0,
             now: Moment::UNKNOWN,
-            room: Room::Free,
+            log_space: Room::Free,
             is_over_uncommitted_budget: false,
             log_sharing: LogSharing::default(),
-            fenced: None,
+            fatal_error: None,
             next_request: seed >> 1, // halved, so that it cannot overflow
             dirty: Vec::new(),
             groups_to_reconfigure: BTreeSet::new(),
@@ -180,7 +180,7 @@ impl<P, R> Turn<P, R> {
 
     /// Starts a turn. Free space and budgets are sampled once, so that all groups of the turn see the same values.
     pub fn begin(&mut self) {
-        self.room = self.log.room();
+        self.log_space = self.log.room();
         let shared_until = self.ticks + u64::from(self.limits.election_ticks);
         self.log_sharing
             .update(&self.supervision.writers, shared_until);
@@ -189,11 +189,12 @@ impl<P, R> Turn<P, R> {
     }
 
     /// Returns whether the log has space for new entries of this group. Some groups may use space that is reserved for a full disk.
-    pub fn room_of(&self, group: GroupId) -> Room {
+    pub fn log_space_for(&self, group: GroupId) -> Room {
         if self.groups_treated_as_full.contains(&group) {
             Room::Full
         } else {
-            self.supervision.room_of(group, self.room, &*self.log)
+            self.supervision
+                .log_space_for(group, self.log_space, &*self.log)
         }
     }
 
@@ -207,8 +208,8 @@ impl<P, R> Turn<P, R> {
     }
 
     /// Queues the response to an administrative request.
-    pub fn answer(&mut self, answer: Answer) {
-        self.out.answers.push(answer);
+    pub fn respond(&mut self, response: AdminResponse) {
+        self.out.answers.push(response);
     }
 
     pub fn emit(&mut self, event: GroupEvent) {

@@ -236,8 +236,8 @@ impl Group {
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
-            // `has_unknown_kinds` is true after a restart, until the log has been scanned for configuration changes.
-            && !self.log.has_unknown_kinds()
+            // `has_unscanned_entries` is true after a restart, until the log has been scanned for configuration changes.
+            && !self.log.has_unscanned_entries()
             && self
                 .logged_configurations()
                 .all(|it| it.1.is_in_every_quorum(self.node));

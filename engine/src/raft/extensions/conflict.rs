@@ -104,8 +104,8 @@ impl Group {
     /// Whether the log is known to have no client command.
     fn has_no_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // `is_lost` means that the replica may have lost its log. Its state machine may still have client data.
-        !conflict.has_data && conflict.searched_up_to == end && !self.is_lost()
+        // A quarantined replica may have lost its log. Its state machine may still have client data.
+        !conflict.has_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 
     /// Whether a wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no client

@@ -246,7 +246,7 @@ impl Group {
 
     /// Whether the message must wait until the sender's history has been checked.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
-        if self.is_lost() {
+        if self.is_quarantined() {
             return false; // A replica that may have lost data (is quarantined) neither follows nor votes.
         }
         if is_from_leader(rpc) {
@@ -367,12 +367,12 @@ impl Group {
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
         let own = &self.membership.incarnations;
-        let has_records = !own.is_empty() && (self.is_lost() || !self.is_joining());
+        let has_records = !own.is_empty() && (self.is_quarantined() || !self.is_joining());
         let recorded_incarnations = own.iter().chain(reported.into_iter().flatten());
         let recorded_incarnations = recorded_incarnations.filter(|_| has_records);
         Evidence {
             summary,
-            quarantined_lineage: self.is_lost().then_some(&self.history.lineage),
+            quarantined_lineage: self.is_quarantined().then_some(&self.history.lineage),
             recorded_incarnations: recorded_incarnations
                 .map(|(&node, &it)| (node, it))
                 .collect(),

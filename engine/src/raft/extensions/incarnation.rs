@@ -301,16 +301,16 @@ impl Group {
 
     /// Returns the role and address with which an uncounted replica rejoins, or `None` if the replica must not be deleted yet.
     ///
-    /// A replica that has data, or may have lost its log (`is_lost`), waits for the notices of a quorum. A single member that has
+    /// A replica that has data, or may have lost its log, waits for the notices of a quorum. A single member that has
     /// sent a notice may lack that data.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
-        let has_data = self.log.last() > Index::ZERO || self.is_lost();
+        let has_data = self.log.last() > Index::ZERO || self.is_quarantined();
         if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
-        // A replica that is already joining keeps the role and address that it has requested (`wished_place`).
-        if let Some(requested) = self.wished_place().filter(|_| self.is_joining()) {
+        // A replica that is already joining keeps the role and address that it has requested.
+        if let Some(requested) = self.requested_member().filter(|_| self.is_joining()) {
             return Some(requested);
         }
         let mut member = reported.members.get(&self.node)?.clone();

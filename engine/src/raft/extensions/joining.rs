@@ -1,6 +1,6 @@
 //! How a node joins a running group, and how it asks to leave.
 //!
-//! The node drives its own membership change. The caller sets a desired membership ([`Wish`]), and the replica repeats its request
+//! The node drives its own membership change. The caller sets a [`DesiredMembership`], and the replica repeats its request
 //! until the applied membership matches. Each request is idempotent. A node becomes a voter in these steps:
 //!
 //! 1. The new replica sends `Join` to any member, which forwards it to the leader. It also asks the leader for the current commit
@@ -41,7 +41,7 @@ const REPEAT_TICKS: u64 = 2;
 
 /// The desired membership of this node. The replica requests it until it is reached or refused, or the caller cancels it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
+pub enum DesiredMembership {
     /// Become a member with this role and address.
     Join(Member),
     /// Leave the group.
@@ -51,7 +51,7 @@ pub enum Wish {
 /// A desired membership, and the state of the requests for it.
 #[derive(Debug)]
 pub(in crate::raft) struct MembershipGoal {
-    wish: Wish,
+    desired: DesiredMembership,
     /// Ticks until the next request.
     ticks_until_request: u32,
     /// The recipient of the last request.
@@ -75,15 +75,15 @@ pub(in crate::raft) struct JoinRound {
 
 impl Group {
     /// Sets the desired membership. `None` cancels it.
-    pub(in crate::raft) fn on_desired_membership(&mut self, wish: Option<Wish>) {
+    pub(in crate::raft) fn on_desired_membership(&mut self, desired: Option<DesiredMembership>) {
         // The last recipient is kept, so that repeated calls still try the members in turn.
         let last_recipient = self
             .lifecycle
             .membership_goal()
             .and_then(|membership_goal| membership_goal.last_recipient);
         self.lifecycle
-            .set_membership_goal(wish.map(|wish| MembershipGoal {
-                wish,
+            .set_membership_goal(desired.map(|desired| MembershipGoal {
+                desired,
                 ticks_until_request: 0,
                 last_recipient,
                 has_tried_transfer: false,
@@ -92,9 +92,9 @@ impl Group {
     }
 
     /// Sets the desired membership again after a refusal. The next request waits for an election timeout.
-    pub(crate) fn retry_membership_later(&mut self, wish: Wish) {
+    pub(crate) fn retry_membership_later(&mut self, desired: DesiredMembership) {
         self.lifecycle.set_membership_goal(Some(MembershipGoal {
-            wish,
+            desired,
             ticks_until_request: self.limits.election_ticks,
             last_recipient: None,
             has_tried_transfer: false,
@@ -102,10 +102,10 @@ impl Group {
     }
 
     /// Returns the role and address with which this node is asking to join, if any.
-    pub fn wished_place(&self) -> Option<Member> {
-        match &self.lifecycle.membership_goal()?.wish {
-            Wish::Join(member) => Some(member.clone()),
-            Wish::Leave => None,
+    pub(crate) fn requested_member(&self) -> Option<Member> {
+        match &self.lifecycle.membership_goal()?.desired {
+            DesiredMembership::Join(member) => Some(member.clone()),
+            DesiredMembership::Leave => None,
         }
     }
 
@@ -116,7 +116,7 @@ impl Group {
     /// - The configuration is joint.
     /// - The replica has stopped serving, because its log has diverged from a peer's.
     /// - The group has not recorded this node's current incarnation (the id of its data directory) yet.
-    pub fn has_place(&self, requested: &Member) -> bool {
+    pub(crate) fn is_member_as(&self, requested: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
             && self.is_own_incarnation_recorded()
@@ -127,11 +127,11 @@ impl Group {
 
     /// Whether this node has asked for a role and an address that it does not have yet.
     pub(in crate::raft) fn wants_to_join(&self) -> bool {
-        let wish = self
+        let desired = self
             .lifecycle
             .membership_goal()
-            .map(|membership_goal| &membership_goal.wish);
-        matches!(wish, Some(Wish::Join(member)) if !self.has_place(member))
+            .map(|membership_goal| &membership_goal.desired);
+        matches!(desired, Some(DesiredMembership::Join(member)) if !self.is_member_as(member))
     }
 
     /// Counts a tick, and sends the next request for the desired membership if it is due. The interval is half an election timeout.
@@ -145,20 +145,20 @@ impl Group {
             return;
         }
         membership_goal.ticks_until_request = interval;
-        // `is_lost` means that the replica may have lost votes or entries. It must leave before it can join again.
-        if self.is_lost() {
+        // A quarantined replica may have lost votes or entries. It must leave before it can join again.
+        if self.is_quarantined() {
             self.request_own_removal();
             return;
         }
         let Some(membership_goal) = self.lifecycle.membership_goal() else {
             return;
         };
-        match membership_goal.wish.clone() {
-            Wish::Join(member) if self.has_place(&member) => {
+        match membership_goal.desired.clone() {
+            DesiredMembership::Join(member) if self.is_member_as(&member) => {
                 self.lifecycle.set_membership_goal(None);
             }
-            Wish::Join(member) => self.send_join_request(member),
-            Wish::Leave => self.request_to_leave(),
+            DesiredMembership::Join(member) => self.send_join_request(member),
+            DesiredMembership::Leave => self.request_to_leave(),
         }
     }
 
@@ -193,7 +193,7 @@ impl Group {
     ///
     /// The result is `false` while the group still lists an earlier incarnation of this node, which must be removed first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
-        let role = self.wished_place().map(|requested| requested.role);
+        let role = self.requested_member().map(|requested| requested.role);
         role == Some(MemberRole::Witness)
             && self.is_joining()
             && !self.group_has_other_incarnation()

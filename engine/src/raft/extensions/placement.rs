@@ -26,7 +26,7 @@ impl Group {
     ///
     /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its `election_priority`
     /// must also be 0, which is the highest priority.
-    pub fn misses_leadership(&self) -> bool {
+    pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
             && self.limits.election_priority == 0
@@ -38,12 +38,12 @@ impl Group {
         self.membership.first_candidate(self.id.0) == Some(node)
     }
 
-    /// Clears the record of a leadership transfer (a hand-over), so that this replica may request the leadership again.
-    pub fn forget_hand_over(&mut self) {
+    /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
+    pub(crate) fn clear_transfer_record(&mut self) {
         self.transferred_in = Term::ZERO;
     }
 
-    /// Whether this replica has transferred the leadership away since its start, or since [`Self::forget_hand_over`].
+    /// Whether this replica has transferred the leadership away since its start, or since [`Self::clear_transfer_record`].
     pub(crate) fn has_transferred_leadership(&self) -> bool {
         self.transferred_in != Term::ZERO
     }
@@ -70,7 +70,7 @@ impl Group {
 
     /// Requests the leadership, if this replica is the preferred leader and should lead.
     pub(in crate::raft) fn request_leadership_if_preferred(&mut self) {
-        if self.misses_leadership() {
+        if self.should_request_leadership() {
             self.request_leadership();
         }
     }
@@ -96,8 +96,8 @@ impl Group {
         // The samples also serve the replication to witnesses, so their interval is `WITNESS_DELAY_TICKS`.
         let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS;
         let is_caught_up = |peer: &Progress| {
-            peer.is_near(commit, PROMOTION_LAG)
-                || (!is_new_leader && peer.keeps_up(leader.recent_last_indexes[0]))
+            peer.is_within_lag(commit, PROMOTION_LAG)
+                || (!is_new_leader && peer.is_reachable_and_holds(leader.recent_last_indexes[0]))
         };
         let has_caught_up = leader.peers.get(&from).is_some_and(is_caught_up);
         let is_preferred_or_offered = self.is_preferred(from) || leader.offered_to == Some(from);

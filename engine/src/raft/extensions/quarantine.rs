@@ -1,4 +1,4 @@
-//! A quarantined replica: one that may have lost votes or acknowledged entries. `Group::is_lost` reports this state.
+//! A quarantined replica: one that may have lost votes or acknowledged entries.
 //!
 //! A replica is quarantined when an operator has discarded its records from a corrupt log, or when its disk was rolled back to an
 //! earlier copy. Its peers still take it for the same member, so the replica must exclude itself. It does not vote, campaign or
@@ -80,7 +80,7 @@ impl Group {
     /// A quarantined replica may have left and rejoined before, and forgotten that. A lagging peer could report that earlier
     /// removal. The barrier lies after any such rejoin, so the peer must have applied the log up to the barrier.
     pub(in crate::raft) fn may_predate_rejoin(&self, applied: Index) -> bool {
-        self.is_lost() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
+        self.is_quarantined() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 
     /// Handles a message to a quarantined replica, which only tracks the leader and collects removal notices.

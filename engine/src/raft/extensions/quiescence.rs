@@ -7,7 +7,7 @@
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
 //!
-//! The public API says "rest" for quiescence, as in `Group::is_resting`. `Message::Rest` is the public form of `Quiesce`.
+//! `Message::Rest` is the public form of `Quiesce`.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. Lease reads need heartbeats, so they disable it.
@@ -68,9 +68,9 @@ pub(in crate::raft) struct Quiescence {
 impl Group {
     /// Returns the number of ticks for which the replica stays quiesced if no other input arrives.
     ///
-    /// The caller may skip these ticks, and report them with [`Self::go_on_resting`]. The result is 0 if the replica needs each
+    /// The caller may skip these ticks, and report them with [`Self::advance_quiescence`]. The result is 0 if the replica needs each
     /// tick.
-    pub fn rest(&self) -> u32 {
+    pub(crate) fn quiescent_ticks(&self) -> u32 {
         if self.needs_ticks() {
             0
         } else {
@@ -79,20 +79,20 @@ impl Group {
     }
 
     /// Whether the replica is quiesced: a leader then sends no heartbeats, and a follower expects none.
-    pub fn is_resting(&self) -> bool {
+    pub(crate) fn is_quiesced(&self) -> bool {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Records the ticks that the caller has skipped. `left` is the result of [`Self::rest`] minus those ticks.
+    /// Records the ticks that the caller has skipped. `left` is the result of [`Self::quiescent_ticks`] minus those ticks.
     ///
     /// A leader advances its tick count. For a reachable peer, the skipped ticks do not count as time without a response.
-    pub fn go_on_resting(&mut self, left: u32) {
+    pub(crate) fn advance_quiescence(&mut self, left: u32) {
         let skipped = self.quiescence.remaining_ticks.saturating_sub(left);
         self.quiescence.remaining_ticks -= skipped;
         if let Role::Leader(leader) = &mut self.role {
             leader.ticks += u64::from(skipped);
             for (_, peer) in &mut leader.peers {
-                peer.on_rested(skipped);
+                peer.on_ticks_skipped(skipped);
             }
         }
     }
@@ -181,7 +181,7 @@ impl Group {
     /// Returns a wake-up message for each peer, for a node that stops serving while its connections stay open.
     ///
     /// Quiesced followers must then elect another leader, and a quiesced leader must stop counting on this node.
-    pub fn last_call(&self) -> Vec<Envelope> {
+    pub(crate) fn wake_ups_before_stop(&self) -> Vec<Envelope> {
         let mut others = self.configuration.all();
         others.extend(self.unsent_wake_ups().map(|envelope| envelope.to)); // These peers may just have been removed.
         others.remove(&self.node);
@@ -352,7 +352,7 @@ impl Group {
             _ => false,
         };
         self.wake_for(input);
-        if self.is_resting() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
+        if self.is_quiesced() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
             return;
         }
         // A replica whose timer has already expired campaigns again, because the other voters have ignored its earlier pre-vote.

@@ -16,7 +16,7 @@
 //! survivor's log, so it has those entries by Raft's usual argument (Raft §5.4.1, §5.4.3).
 //!
 //! The operator first inspects the survivors, and then confirms the recovery. The replica refuses if its log or membership has
-//! changed in between ([`Seen`]), or if no recovery is needed. It abandons the recovery when a survivor refuses its vote, or does
+//! changed in between ([`RecoveryBasis`]), or if no recovery is needed. It gives up when a survivor refuses its vote, or does
 //! not respond.
 
 use std::collections::BTreeSet;
@@ -48,7 +48,7 @@ pub(in crate::raft) fn recovery_count(term: Term) -> u64 {
 
 /// The state of a replica as the operator has seen it when deciding on a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct RecoveryBasis {
     /// The [index](crate::raft::membership::Membership::index) of the replica's applied membership.
     pub membership: Index,
     /// The index and term of the last entry in its log.
@@ -88,14 +88,14 @@ pub enum RecoveryRefusal {
 
 impl Group {
     /// Returns the state that an operator must confirm for a quorum recovery on this replica.
-    pub fn seen(&self) -> Seen {
-        Seen {
+    pub(crate) fn recovery_basis(&self) -> RecoveryBasis {
+        RecoveryBasis {
             membership: self.membership.index,
             last: (self.log.last(), self.log.last_term()),
         }
     }
 
-    /// Checks whether this replica may recover the group with only these members. `seen` is the state that the operator has
+    /// Checks whether this replica may recover the group with only these members. `basis` is the state that the operator has
     /// confirmed.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl Group {
     pub fn check_recovery(
         &self,
         survivors: &BTreeSet<NodeId>,
-        seen: Seen,
+        basis: RecoveryBasis,
     ) -> Result<(), RecoveryRefusal> {
         if let Some(leader) = self.leader {
             return Err(RecoveryRefusal::HasLeader(leader));
@@ -145,7 +145,7 @@ impl Group {
         if self.log.has_waiting_conf_change(self.applied_change) {
             return Err(RecoveryRefusal::Changing);
         }
-        if seen != self.seen() {
+        if basis != self.recovery_basis() {
             return Err(RecoveryRefusal::Changed);
         }
         if self.hard_state.term >= LAST_TERM {
@@ -156,7 +156,7 @@ impl Group {
 
     /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
-        if let Err(reason) = self.check_recovery(&survivors, self.seen()) {
+        if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
             return;
         }
@@ -350,7 +350,7 @@ impl Group {
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
     ///
-    /// After a restart, nothing new is committed until the log has been scanned for configuration changes (`has_unknown_kinds`).
+    /// After a restart, nothing new is committed until the log has been scanned for configuration changes (`has_unscanned_entries`).
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
@@ -362,7 +362,7 @@ impl Group {
         if are_quorum(&self.configuration) {
             return None;
         }
-        if self.log.has_unknown_kinds() {
+        if self.log.has_unscanned_entries() {
             return Some(self.log.commit()); // The index of that change is not known yet after a restart.
         }
         match self.pending_configuration() {

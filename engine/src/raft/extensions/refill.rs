@@ -116,7 +116,7 @@ impl Group {
             return false;
         }
         let is_pending = |index: Index| self.log.commit() < index && index <= last;
-        if self.log.is_state_missing() && self.log.has_unknown_kinds() {
+        if self.log.is_state_missing() && self.log.has_unscanned_entries() {
             // The log may have unread changes from before a restart, so the result of a later change is unknown.
             return (self.log.unapplied_conf_changes()).any(|(index, _)| is_pending(*index));
         }
@@ -133,9 +133,9 @@ impl Group {
 
     /// Returns the committed configuration changes that the Raft core has not applied yet.
     ///
-    /// After a restart, `has_unknown_kinds` is true until the log has been scanned for such changes. The result is empty meanwhile.
+    /// After a restart, the result is empty until the log has been scanned for such changes.
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
-        if self.log.has_unknown_kinds() {
+        if self.log.has_unscanned_entries() {
             return Vec::new(); // A skipped change would never be applied.
         }
         let changes = self.log.unapplied_conf_changes();

@@ -34,7 +34,6 @@
 //! A removal notice also tells a replica that the group continues without it in these cases:
 //!
 //! - The replica is [quarantined](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
-//!   `Group::is_lost` reports this state.
 //! - The node's disk was wiped. Each data directory has a random id, its [incarnation](super::incarnation), and the group has
 //!   recorded the id of the earlier directory.
 //! - An operator has forced a minority of the group to continue alone, which is a [quorum recovery](super::recovery).
@@ -114,7 +113,7 @@ impl Group {
             && self.election.leaderless_ticks.is_multiple_of(period);
         // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
         // commit index, and be the only possible leader.
-        let is_exempt = self.is_lost() || (self.is_joining() && self.wants_to_join());
+        let is_exempt = self.is_quarantined() || (self.is_joining() && self.wants_to_join());
         // `tick_incarnation_check` is true when it is time to ask whether the group has recorded this node's incarnation.
         if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
             return;
@@ -212,7 +211,8 @@ impl Group {
         // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
         let replaces_old_incarnation =
             is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
-        let is_joining_again = self.wants_to_join() && !self.is_lost() && !replaces_old_incarnation;
+        let is_joining_again =
+            self.wants_to_join() && !self.is_quarantined() && !replaces_old_incarnation;
         // The sender may not have applied this replica's addition yet.
         let sender_is_behind = self.is_joining()
             && !replaces_old_incarnation
@@ -226,9 +226,9 @@ impl Group {
             return;
         }
         // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
-        // log has been scanned, and `has_unknown_kinds` is true meanwhile.
+        // log has been scanned, and `has_unscanned_entries` is true meanwhile.
         let is_readable = self.log.unreadable() <= self.log.applied();
-        let needs_log_scan = is_readable && self.log.has_unknown_kinds();
+        let needs_log_scan = is_readable && self.log.has_unscanned_entries();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
         let last_change = if is_readable {
             self.log.last_conf_change()
@@ -265,7 +265,7 @@ impl Group {
             .lifecycle
             .removal_notices()
             .filter(|notices| notices.has_reports());
-        !self.is_joining() && !self.is_lost() && removal_notices.is_some_and(differs)
+        !self.is_joining() && !self.is_quarantined() && removal_notices.is_some_and(differs)
     }
 
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
@@ -279,12 +279,12 @@ impl Group {
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
             // The log is empty or the stored term was lost. Only a quarantined replica may still have data, in its state machine.
-            return self.is_lost()
+            return self.is_quarantined()
                 && self.term() > Term::ZERO
                 && recovery_count(notices.term) != recovery_count(self.term());
         }
         let leaves_on_own_initiative =
-            self.is_lost() || self.report_of_other_incarnation().is_some();
+            self.is_quarantined() || self.report_of_other_incarnation().is_some();
         recovery_count(notices.term) != recovery_count(self.log.last_term())
             || (leaves_on_own_initiative
                 && !notices.has_quorum_of(|it| it == PeerLog::HasCommittedEntries))

@@ -67,8 +67,10 @@ impl Group {
         let is_replicating = |peer: &Progress| {
             peer.state == ProgressState::Replicate && !peer.is_paused() && !peer.is_cut_off()
         };
-        (is_replicating(needed) && is_replicating(spare) && needed.is_near(commit, MAX_LAG_ENTRIES))
-            .then_some(*id)
+        (is_replicating(needed)
+            && is_replicating(spare)
+            && needed.is_within_lag(commit, MAX_LAG_ENTRIES))
+        .then_some(*id)
     }
 
     /// Whether the transport may delay this message, which the replica has just produced.

@@ -121,7 +121,7 @@ impl RaftLog {
 
     /// Returns the size of the entries that were handed to the apply stage and are not applied yet. It is zero for a halted
     /// replica, which will not apply them.
-    pub fn at_apply_bytes(&self) -> usize {
+    pub(crate) fn applying_bytes(&self) -> usize {
         if self.is_halted {
             return 0;
         }
@@ -134,7 +134,7 @@ impl RaftLog {
             ApplyRule::Durable => self.commit.min(self.durable),
             ApplyRule::WithWrite => self.commit,
         };
-        let queued_bytes = self.at_apply_bytes();
+        let queued_bytes = self.applying_bytes();
         let accepts_more =
             queued_bytes < max_bytes && !self.is_halted && !self.has_pending_snapshot();
         (accepts_more && self.applying < end).then(|| (end, max_bytes - queued_bytes))

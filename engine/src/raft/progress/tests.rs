@@ -57,7 +57,7 @@ fn what_is_wanted_only_grows_until_it_is_told() {
         (Wanted::Append, Wanted::Append),
         (Wanted::Entries, Wanted::Append),
     ] {
-        peer.want(asked);
+        peer.schedule(asked);
         assert_eq!(peer.wanted, wanted, "asked for {asked:?}");
     }
 }

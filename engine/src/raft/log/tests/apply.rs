@@ -318,12 +318,13 @@ fn a_leader_reads_which_changes_its_log_holds() {
                 other => vec![block(other, other, term)],
             })
         };
-        log.learn_kinds(&mut disk).expect("the disk answers");
+        log.scan_for_conf_changes(&mut disk)
+            .expect("the disk answers");
         assert_eq!(asked, read, "{case}");
-        assert!(!log.has_unknown_kinds(), "{case}");
+        assert!(!log.has_unscanned_entries(), "{case}");
         let found: Vec<_> = log.unapplied_conf_changes().map(|c| c.0.0).collect();
         assert_eq!(found, waiting, "{case}");
-        let again = log.learn_kinds(&mut no_disk);
+        let again = log.scan_for_conf_changes(&mut no_disk);
         again.expect("known: nothing is read");
     }
 }
@@ -337,8 +338,9 @@ fn log_term(index: u64) -> u64 {
 fn changes_stay_unknown_while_the_disk_cannot_tell() {
     let mut log = restored();
     let mut nothing = |_: Index, _: Index, _: usize| Ok(Vec::new());
-    log.learn_kinds(&mut nothing).expect("asked again later");
-    assert!(log.has_unknown_kinds());
+    log.scan_for_conf_changes(&mut nothing)
+        .expect("asked again later");
+    assert!(log.has_unscanned_entries());
     let damaged = LogError::Damaged {
         group: GROUP,
         index: Index(4),
@@ -347,16 +349,17 @@ fn changes_stay_unknown_while_the_disk_cannot_tell() {
         3 => Ok(vec![change_block(3, 1)]),
         _ => Err(damaged.clone()),
     };
-    let failed = log.learn_kinds(&mut first_only);
+    let failed = log.scan_for_conf_changes(&mut first_only);
     assert!(matches!(failed, Err(LogError::Damaged { .. })));
-    assert!(log.has_unknown_kinds() && log.may_hold_conf_change());
+    assert!(log.has_unscanned_entries() && log.may_hold_conf_change());
     assert_eq!(log.unapplied_conf_changes().count(), 1, "what was read");
     let mut rest = |first: Index, _: Index, _: usize| {
         assert_eq!(first, Index(4), "it goes on where it ended");
         Ok(vec![block(4, 5, 2)])
     };
-    log.learn_kinds(&mut rest).expect("the disk is well again");
-    assert!(!log.has_unknown_kinds());
+    log.scan_for_conf_changes(&mut rest)
+        .expect("the disk is well again");
+    assert!(!log.has_unscanned_entries());
 }
 
 #[test]
