@@ -160,12 +160,14 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let old_index = self.raft.membership().index;
-        let mut was_witness = false;
+        let mut last_witness_change = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
+            if self.raft.is_witness() {
+                last_witness_change = index;
+            }
             self.step_core(turn, Input::ConfChange(index, Box::new(change)));
             turn.memberships.share(&mut self.raft); // groups with equal memberships share one copy
-            was_witness |= self.update_witness_flag();
             let membership = self.raft.membership();
             if *membership != *old {
                 turn.emit(GroupEvent::MembershipChanged {
@@ -182,6 +184,7 @@ impl<P, R> Replica<P, R> {
                 }
             }
         }
+        let was_witness = self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
         // A change that the leader has refused appears as an empty command. Any entry submitted so far may be such a command.
         let last_index = self.submitted_index;
@@ -191,7 +194,7 @@ impl<P, R> Replica<P, R> {
             self.write_description(turn);
         }
         if was_witness {
-            self.request_state_as_former_witness(turn);
+            self.request_state_as_former_witness(turn, last_witness_change);
         }
         self.mark_dirty(turn); // the core's output is collected at the end of the turn
         self.on_membership_changed(turn);

@@ -225,9 +225,14 @@ impl<P, R> Replica<P, R> {
     /// Requests a snapshot for a former witness, whose log has no payloads. Without a snapshot, it would lack all earlier writes.
     ///
     /// This happens if the group removes a witness and adds it again as a member with data, before the replica is deleted.
-    pub(super) fn request_state_as_former_witness(&mut self, turn: &mut Turn<P, R>) {
+    /// `added_at` is the index of that second change.
+    pub(super) fn request_state_as_former_witness(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        added_at: Index,
+    ) {
         self.transitions().held_apply_tasks = None;
-        self.raft.discard_witness_entries();
+        self.raft.discard_witness_entries(added_at);
         self.raft.evict_entries(); // missing payloads are detected only on a read from disk, not from the cache
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());

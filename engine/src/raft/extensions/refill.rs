@@ -54,10 +54,13 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Discards the committed entries of a witness that has become a member with data. They have no payloads, so no state can be
-    /// built from them. The gap in the log also shows after a restart that the state is missing.
-    pub(crate) fn discard_witness_entries(&mut self) {
-        self.log.compact_submitted();
+    /// Discards the entries up to `added_at`, the change that has made this witness a member with data. They have no payloads, so
+    /// no state can be built from them. The gap in the log also shows after a restart that the state is missing.
+    pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
+        // A witness only skips entries, so the report of the apply stage need not be awaited.
+        let skipped = added_at.min(self.log.applying());
+        self.log.on_applied(skipped.max(self.log.applied()));
+        self.on_compact(added_at);
     }
 
     /// Stops applying, because the state machine cannot apply the next entry.

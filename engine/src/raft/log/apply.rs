@@ -18,12 +18,6 @@ impl RaftLog {
         self.apply_batches.clear();
     }
 
-    /// Discards all entries that were handed to the apply stage, without waiting for its reports.
-    pub(crate) fn compact_submitted(&mut self) {
-        self.on_applied(self.applying);
-        self.compact(self.applied);
-    }
-
     /// Stops applying entries until the process restarts with a newer version, or the state is replaced.
     pub fn halt(&mut self) {
         self.is_halted = true;
