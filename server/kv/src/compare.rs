@@ -192,7 +192,7 @@ impl Comparisons {
     }
 
     /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
-    pub fn note(&mut self, applied: &AppliedCheck) -> Option<Part> {
+    pub(crate) fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
         let (group, check) = (applied.group, &applied.check);
         let begun_by = match check.begun_by {
             0 => applied.index.0,
@@ -226,7 +226,7 @@ impl Comparisons {
     }
 
     /// Records this member's hash for the group's latest comparison.
-    pub fn found(&mut self, group: GroupId, own_hash: u32) {
+    pub(crate) fn set_own_hash(&mut self, group: GroupId, own_hash: u32) {
         if let Some(comparison) = self.groups.get_mut(&group) {
             comparison.own_hash = Some(own_hash);
         }

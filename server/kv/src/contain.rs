@@ -20,7 +20,7 @@ pub fn is_contained() -> bool {
 }
 
 /// Runs `body`, and turns a panic in it into an error of the group.
-pub(crate) fn contain<T>(body: impl FnOnce() -> T) -> Result<T, GroupError> {
+pub(crate) fn contain_panic<T>(body: impl FnOnce() -> T) -> Result<T, GroupError> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(body));
     IS_CONTAINED.set(was_contained);

@@ -29,7 +29,7 @@ impl StateMachine for KvMachine {
     type Error = KvError;
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<KvError>> {
-        Ok(self.retry_on_shortage(|| KvMachine::applied(self, group))?)
+        Ok(self.retry_transient(|| KvMachine::applied(self, group))?)
     }
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
@@ -55,7 +55,7 @@ impl StateMachine for KvMachine {
 
     fn flush_before_stop(&self) -> Result<(), KvError> {
         // Stores the groups whose replay would be slow or unsafe, and a few small ones. The next start replays the others.
-        self.flush_edits()
+        self.checkpoint_before_stop()
     }
 
     fn keeps_state(&self) -> bool {
@@ -91,7 +91,7 @@ impl StateMachine for KvMachine {
             )));
         }
         // A snapshot lacks the ages of the leases, so the leader must log them again for its receiver.
-        self.repeat_lease_checkpoint(group);
+        self.request_lease_checkpoint(group);
         Ok(Box::new(view))
     }
 
@@ -107,8 +107,8 @@ impl StateMachine for KvMachine {
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
-            // The disk is full (`passes` means transient). The engine repeats the restore once there is free space.
-            Err(RestoreError::Machine(KvError::Store(error))) if error.passes() => {
+            // The disk is full (`is_retryable` means transient). The engine repeats the restore once there is free space.
+            Err(RestoreError::Machine(KvError::Store(error))) if error.is_retryable() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
                     ErrorKind::StorageFull,
@@ -120,7 +120,7 @@ impl StateMachine for KvMachine {
 
     fn pause_for_shortage(&self) -> bool {
         // Sleeps before a retry. The result is false if the node is stopping.
-        self.pause()
+        self.sleep_before_retry()
     }
 
     fn prepare_snapshot(&self, group: GroupId) {

@@ -160,13 +160,13 @@ pub enum StoreError {
 
 impl StoreError {
     /// Whether the error is transient: the store recovers by itself, or soon reports a different error.
-    pub fn passes(&self) -> bool {
+    pub(crate) fn is_retryable(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }
 
     /// Whether the device has failed a read or a write.
-    pub(super) fn is_outage(&self) -> bool {
-        matches!(self, Self::Storage(source) | Self::File { source, .. } if io_cause(source).is_some_and(is_outage))
+    pub(super) fn is_device_failure(&self) -> bool {
+        matches!(self, Self::Storage(source) | Self::File { source, .. } if io_cause(source).is_some_and(is_device_failure))
     }
 
     /// Attaches a file or directory to a storage error that has no path yet.
@@ -190,7 +190,7 @@ impl StoreError {
 }
 
 /// Whether a device, or the network to it, has failed. [`crate::store::Device`] decides when such failures count as lost data.
-pub(crate) fn is_outage(error: &std::io::Error) -> bool {
+pub(crate) fn is_device_failure(error: &std::io::Error) -> bool {
     let codes = [Errno::IO, Errno::NOTCONN, Errno::STALE, Errno::TIMEDOUT];
     has_code(error, &codes.map(Errno::raw_os_error))
 }
@@ -198,7 +198,7 @@ pub(crate) fn is_outage(error: &std::io::Error) -> bool {
 /// Whether a call should be retried, because it lacked file descriptors or memory (a "shortage"), or a working device.
 pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
-    is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_outage))
+    is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_device_failure))
 }
 
 /// Returns the operating system's error inside an error of the storage library.

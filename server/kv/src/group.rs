@@ -20,7 +20,7 @@ use super::auth::Auth;
 use super::change::Change;
 use super::digest::{Digest, Sum};
 use super::error::StoreError;
-use super::keys::{Dropped, Key, Keys};
+use super::keys::{Key, Keys, ObsoleteChange};
 use super::lease::Leases;
 use super::machine::Activity;
 use super::recent::Recent;
@@ -79,7 +79,7 @@ impl Drop for GroupCachedBytes {
 pub(crate) struct Group {
     pub id: GroupId,
     /// A unique id of this in-memory instance. A read in several steps uses it to detect that a restore has replaced the group.
-    pub instance: u64,
+    pub instance_id: u64,
     pub state: GroupState,
     pub keys: Keys,
     pub leases: Leases,
@@ -87,7 +87,7 @@ pub(crate) struct Group {
     pub name: String,
     pub auth: Auth,
     /// The members that have the CORRUPT alarm.
-    pub corrupt: BTreeSet<u64>,
+    pub corrupt_members: BTreeSet<u64>,
     pub options: GroupOptions,
     /// The newest changes, including all unstored ones.
     pub recent: Recent,
@@ -98,7 +98,7 @@ pub(crate) struct Group {
     /// Leases, the name, users, roles, alarms and options, encoded as rows.
     pub settings: Settings,
     /// The changes that a sweep has removed from the index. Each stays here until the store has deleted its row.
-    pub dropped: Vec<Dropped>,
+    pub obsolete_changes: Vec<ObsoleteChange>,
     /// The last key that the current sweep has visited; `None` at the start of a sweep.
     sweep_cursor: Option<Box<[u8]>>,
     /// The compacted revision when the current sweep began.
@@ -120,19 +120,19 @@ impl Group {
         static INSTANCES: AtomicU64 = AtomicU64::new(0);
         Self {
             id,
-            instance: INSTANCES.fetch_add(1, Ordering::Relaxed),
+            instance_id: INSTANCES.fetch_add(1, Ordering::Relaxed),
             state,
             keys: Keys::default(),
             leases: Leases::default(),
             name: String::new(),
             auth: Auth::default(),
-            corrupt: BTreeSet::new(),
+            corrupt_members: BTreeSet::new(),
             options: GroupOptions::default(),
             activity: Activity::default(),
             recent: Recent::starting_after(state.revision),
             unstored: Unstored::starting_after(state.applied),
             settings: Settings::default(),
-            dropped: Vec::new(),
+            obsolete_changes: Vec::new(),
             sweep_cursor: None,
             sweep_target: 0,
             swept_revision: 0,
@@ -189,11 +189,11 @@ impl Group {
 
     /// Returns the change of the key `name` at this revision, if it is in memory.
     pub fn in_memory(&self, name: &[u8], revision: Revision) -> Option<&Arc<Change>> {
-        self.in_memory_of(self.keys.get(name), revision)
+        self.cached_change_of(self.keys.get(name), revision)
     }
 
     /// Works like [`Self::in_memory`], for a key that the caller has already looked up.
-    pub fn in_memory_of<'a>(
+    pub fn cached_change_of<'a>(
         &'a self,
         key: Option<&'a Key>,
         revision: Revision,
@@ -272,7 +272,7 @@ impl Group {
     /// Returns the digest that the group will have once its sweep has ended.
     pub fn swept_digest(&self) -> Digest {
         let mut digest = self.digest();
-        if self.needs_sweep_step() {
+        if self.has_unfinished_sweep() {
             // A sweep that began before the latest compaction must visit all keys again, so its cursor does not apply.
             let compacted = self.state.compacted;
             let start = self
@@ -285,7 +285,7 @@ impl Group {
     }
 
     /// Whether the members need to compare their checksums: the state has changed since the last comparison, or is unverified.
-    pub fn is_uncompared(&self) -> bool {
+    pub fn needs_comparison(&self) -> bool {
         self.compared_version != Some(self.version())
     }
 
@@ -315,7 +315,7 @@ impl Group {
     }
 
     /// Whether the sweep of the latest compaction is unfinished.
-    pub fn needs_sweep_step(&self) -> bool {
+    pub fn has_unfinished_sweep(&self) -> bool {
         self.swept_revision != self.state.compacted
     }
 
@@ -331,8 +331,9 @@ impl Group {
             self.sweep_target = compacted;
         }
         self.unstored.record_edit();
-        let dropped = &mut self.dropped;
-        self.sweep_cursor = (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, dropped);
+        let obsolete_changes = &mut self.obsolete_changes;
+        self.sweep_cursor =
+            (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, obsolete_changes);
         if self.sweep_cursor.is_none() {
             self.swept_revision = self.sweep_target;
         }
@@ -344,19 +345,19 @@ impl Group {
     }
 
     /// Whether the index has cached values.
-    pub fn has_values(&self) -> bool {
+    pub fn has_cached_values(&self) -> bool {
         self.cached.bytes > 0
     }
 
     /// Evicts the cached values of the next few keys, whether recently used or not; a later read caches them again. Returns true
     /// at the end of a pass over all keys.
-    pub fn evict(&mut self) -> bool {
+    pub fn evict_values(&mut self) -> bool {
         let start = self.eviction_cursor.take();
         let (last, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);
         for change in values {
             self.cached.subtract(&change);
         }
-        self.eviction_cursor = last.filter(|_| self.has_values());
+        self.eviction_cursor = last.filter(|_| self.has_cached_values());
         self.eviction_cursor.is_none()
     }
 }

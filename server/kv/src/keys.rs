@@ -86,13 +86,13 @@ impl PastChange {
 
 /// A change that a compaction has removed from the index, and whose row is still to be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Dropped {
+pub(crate) struct ObsoleteChange {
     pub revision: Revision,
     /// Its size in the store, in bytes.
     pub bytes: u32,
 }
 
-impl From<PastChange> for Dropped {
+impl From<PastChange> for ObsoleteChange {
     fn from(past: PastChange) -> Self {
         Self {
             revision: past.revision(),
@@ -122,7 +122,7 @@ impl Key {
     }
 
     /// Returns the revision of the change that a read at revision `at` sees, or `None` if the key did not exist then.
-    pub fn at(&self, at: i64) -> Option<Revision> {
+    pub fn revision_at(&self, at: i64) -> Option<Revision> {
         self.visible(at).map(|visible| visible.revision())
     }
 
@@ -203,21 +203,25 @@ impl Key {
         sum
     }
 
-    /// Moves the obsolete changes to `dropped`. Returns their size in bytes, and whether the key has no change left.
-    fn compact(&mut self, compacted: i64, dropped: &mut Vec<Dropped>) -> (u64, bool) {
+    /// Moves the obsolete changes to `obsolete_changes`. Returns their size in bytes, and whether the key has no change left.
+    fn compact(
+        &mut self,
+        compacted: i64,
+        obsolete_changes: &mut Vec<ObsoleteChange>,
+    ) -> (u64, bool) {
         let obsolete = self.obsolete_count(compacted);
         let is_obsolete = obsolete > self.past.len();
         let mut bytes = 0;
         for past in self.past.drain(..obsolete.min(self.past.len())) {
             bytes += u64::from(past.bytes());
-            dropped.push(past.into());
+            obsolete_changes.push(past.into());
         }
         if obsolete > 0 {
             self.past.shrink_to_fit();
         }
         if is_obsolete {
             bytes += u64::from(self.bytes);
-            dropped.push(self.newest().into());
+            obsolete_changes.push(self.newest().into());
         }
         (bytes, is_obsolete)
     }
@@ -336,16 +340,16 @@ impl Keys {
     }
 
     /// Removes the changes that are obsolete at `compacted` from up to `count` keys after `start`. Each key's changes are
-    /// appended to `dropped` in revision order. Returns the last key visited, if more may follow.
+    /// appended to `obsolete_changes` in revision order. Returns the last key visited, if more may follow.
     pub fn compact(
         &mut self,
         start: Option<&[u8]>,
         count: usize,
         compacted: i64,
-        dropped: &mut Vec<Dropped>,
+        obsolete_changes: &mut Vec<ObsoleteChange>,
     ) -> Option<Box<[u8]>> {
         let mut obsolete_keys = Vec::new();
-        let (mut last, mut bytes, already_dropped) = (None, 0, dropped.len());
+        let (mut last, mut bytes, already_listed) = (None, 0, obsolete_changes.len());
         for (at, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
@@ -353,8 +357,8 @@ impl Keys {
             .enumerate()
         {
             self.sum -= key.obsolete_sum(compacted);
-            let (dropped_bytes, is_obsolete) = key.compact(compacted, dropped);
-            bytes += dropped_bytes;
+            let (removed_bytes, is_obsolete) = key.compact(compacted, obsolete_changes);
+            bytes += removed_bytes;
             if is_obsolete {
                 obsolete_keys.push(name.clone());
             }
@@ -366,7 +370,7 @@ impl Keys {
             self.by_name.remove(&name);
             self.name_bytes -= name.len();
         }
-        self.changes -= (dropped.len() - already_dropped) as u64;
+        self.changes -= (obsolete_changes.len() - already_listed) as u64;
         self.bytes -= bytes;
         last
     }

@@ -40,7 +40,7 @@ pub(crate) struct Lease {
     /// The total length of those keys, in bytes.
     pub key_bytes: u64,
     /// The index of the log entry that last granted or renewed the lease.
-    pub renewed_by: Index,
+    pub renewal_index: Index,
     /// When this node applied that entry, or loaded the lease from the store.
     renewed_at: Instant,
 }
@@ -56,14 +56,15 @@ impl Lease {
     }
 
     /// Returns the granted TTL.
-    pub fn granted(&self) -> Duration {
+    pub fn ttl_duration(&self) -> Duration {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
 
     /// Returns the TTL minus all the time since the last renewal, including periods without a leader. This is the right estimate
     /// under a leader of an older version, which never pauses a lease's clock.
     pub fn remaining_without_pauses(&self) -> Duration {
-        self.granted().saturating_sub(self.renewed_at.elapsed())
+        self.ttl_duration()
+            .saturating_sub(self.renewed_at.elapsed())
     }
 }
 
@@ -84,8 +85,8 @@ impl Leases {
 
     /// Returns a lower bound for the remaining time of a lease. It is valid only if this node leads the current term.
     pub fn remaining(&self, lease: &Lease) -> Duration {
-        let age = self.clock.age(lease, self.clock.term());
-        lease.granted().saturating_sub(age)
+        let age = self.clock.age(lease, self.clock.longest_tenure());
+        lease.ttl_duration().saturating_sub(age)
     }
 
     /// Returns the approximate stored size of the leases without their keys, in bytes.
@@ -103,12 +104,12 @@ impl Leases {
     }
 
     /// Adds a lease that was just granted, or loaded from the store.
-    pub fn grant(&mut self, id: i64, ttl: i64, renewed_by: Index) {
+    pub fn grant(&mut self, id: i64, ttl: i64, renewal_index: Index) {
         let lease = Lease {
             ttl,
             keys: BTreeSet::new(),
             key_bytes: 0,
-            renewed_by,
+            renewal_index,
             renewed_at: Instant::now(),
         };
         self.memory_bytes += lease.memory_bytes();
@@ -120,7 +121,7 @@ impl Leases {
     /// Renews a lease. `by` is the index of the renewal's log entry. Returns the TTL, or `None` if there is no such lease.
     pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
         let lease = self.all.get_mut(&id)?;
-        lease.renewed_by = by;
+        lease.renewal_index = by;
         lease.renewed_at = Instant::now();
         Some(lease.ttl)
     }
@@ -128,12 +129,12 @@ impl Leases {
     /// Returns the row that stores a lease.
     pub fn setting(&self, id: i64) -> Option<Setting> {
         let Lease {
-            ttl, renewed_by, ..
+            ttl, renewal_index, ..
         } = *self.all.get(&id)?;
         Some(Setting::Lease {
             id,
             ttl,
-            renewed_by,
+            renewal_index,
         })
     }
 
@@ -181,8 +182,8 @@ impl Leases {
 
     /// Simulates the passing of time without renewals.
     #[cfg(test)]
-    pub fn pass(&mut self, time: Duration) {
-        self.clock.pass(time);
+    pub fn advance_time(&mut self, time: Duration) {
+        self.clock.advance_time(time);
         for lease in self.all.values_mut() {
             lease.renewed_at -= time;
         }

@@ -49,6 +49,7 @@ pub mod check;
 pub mod clock;
 pub mod command;
 pub mod compare;
+mod compat;
 mod contain;
 mod digest;
 pub mod disk_space;

@@ -40,7 +40,7 @@ use names::Names;
 use options::Ports;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-pub use read_only_txn::Consultation;
+pub use read_only_txn::ReadConsistency as Consultation;
 use replace::ReplaceLocks;
 use scans::ScanBudget;
 use scheduler::Scheduler;
@@ -164,7 +164,7 @@ struct Inner {
     /// Verifies the store's files in the background.
     scrubber: Scrubber,
     /// The queue of groups whose entries wait for their index to be loaded.
-    loads: Jobs,
+    load_jobs: Jobs,
     /// The division of the memory limit among indexes, caches and unstored changes.
     budget: Budget,
     /// The memory of the stored history that is cached for watchers.
@@ -181,7 +181,7 @@ struct Inner {
     /// The recently proposed lease expiries, by group and lease id.
     pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
     /// Returns whether a group's leases are paused.
-    are_leases_paused: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
+    lease_pause_filter: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     /// Copies of the groups' names, for routing.
@@ -240,7 +240,7 @@ impl KvMachine {
             replace_locks: ReplaceLocks::default(),
             scheduler: Scheduler::new(budget.checkpoint_threshold(0)),
             scrubber: Scrubber::default(),
-            loads: Jobs::default(),
+            load_jobs: Jobs::default(),
             budget,
             scan_budget: ScanBudget::new(budget.scans),
             cached: Arc::default(),
@@ -249,7 +249,7 @@ impl KvMachine {
             checks: broadcast::Sender::new(MAX_PENDING_CHECKS),
             missed_checks: corruption::MissedChecks::default(),
             pending_expiries: Mutex::default(),
-            are_leases_paused: OnceLock::new(),
+            lease_pause_filter: OnceLock::new(),
             exceeds_memory: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
@@ -266,10 +266,13 @@ impl KvMachine {
         machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
         machine.spawn("kv-loader", cores.clamp(2, 8), |inner| {
-            inner.loads.run(|id| inner.load_job(id));
+            inner.load_jobs.run(|id| inner.load_job(id));
         })?;
         machine.spawn("kv-flusher", cores.clamp(2, 16), |inner| {
-            inner.scheduler.flushes.run(|id| inner.flush_job(id));
+            inner
+                .scheduler
+                .checkpoint_jobs
+                .run(|id| inner.checkpoint_job(id));
         })?;
         machine.spawn("kv-tidier", (cores / 2).clamp(2, 8), |inner| {
             inner.scheduler.gc_jobs.run(|id| inner.gc_job(id));
@@ -308,7 +311,7 @@ impl KvMachine {
     /// Returns the index of the group's last applied entry, after which a replay starts. It is zero if nothing is applied, or
     /// while a snapshot is being installed.
     pub fn applied(&self, group: GroupId) -> Result<Index, KvError> {
-        if let Some(slot) = self.inner.find(group) {
+        if let Some(slot) = self.inner.find_slot(group) {
             match &*slot.memory.read() {
                 Memory::Damaged => return Err(damaged(group)),
                 memory => {
@@ -327,7 +330,7 @@ impl Drop for KvMachine {
     /// Stops the background threads without a final checkpoint. The next start replays the unstored changes from the Raft log.
     fn drop(&mut self) {
         self.inner.scheduler.close();
-        self.inner.loads.close();
+        self.inner.load_jobs.close();
         // A thread that waits for free disk space must give up, or it could not be joined.
         self.stop_waiting();
         self.inner.scrubber.close();
@@ -340,13 +343,13 @@ impl Drop for KvMachine {
 }
 
 impl Inner {
-    fn find(&self, group: GroupId) -> Option<Arc<Slot>> {
+    fn find_slot(&self, group: GroupId) -> Option<Arc<Slot>> {
         self.slots.read().get(&group).map(Arc::clone)
     }
 
     /// Returns a group's slot, and creates it if there is none.
-    fn slot(&self, group: GroupId) -> Arc<Slot> {
-        self.find(group).unwrap_or_else(|| {
+    fn find_or_create_slot(&self, group: GroupId) -> Arc<Slot> {
+        self.find_slot(group).unwrap_or_else(|| {
             let new = || Arc::new(Slot::new(self.member, Arc::clone(&self.unstored_bytes)));
             Arc::clone(self.slots.write().entry(group).or_insert_with(new))
         })
@@ -373,8 +376,8 @@ impl Inner {
     }
 
     /// Runs `work` on a group whose index is loaded, to change caches or bookkeeping. Does not wait for a load in progress.
-    fn with_loaded<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
-        let slot = self.find(id)?;
+    fn with_loaded_group<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
+        let slot = self.find_slot(id)?;
         if !slot.is_loaded.load(Ordering::Relaxed) {
             return None;
         }
@@ -384,7 +387,7 @@ impl Inner {
         };
         let result = work(group);
         // Update the copies of the group's state that are read without the lock.
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         Some(result)
     }
 }

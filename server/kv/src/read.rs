@@ -46,12 +46,12 @@ impl ResponseBudget {
     }
 
     /// Returns the remaining bytes, or `None` if the budget was exceeded.
-    pub fn left(self) -> Option<usize> {
+    pub fn remaining(self) -> Option<usize> {
         self.0
     }
 
     /// Subtracts the size of a change, and returns whether it fits.
-    pub fn take(&mut self, change: &Change) -> bool {
+    pub fn try_spend(&mut self, change: &Change) -> bool {
         self.0 = self.0.and_then(|left| left.checked_sub(change.bytes()));
         self.0.is_some()
     }
@@ -61,13 +61,13 @@ impl ResponseBudget {
 pub(crate) type Part = (Vec<KeyValue>, Option<RangeRequest>);
 
 /// The keys that the first phase of a read has found in the index. Filters and the limit may still remove some of them.
-pub(crate) struct Selected {
-    found: Vec<VisibleChange>,
+pub(crate) struct FoundKeys {
+    changes: Vec<VisibleChange>,
     /// The number of keys in the range, regardless of the limit and the filters.
     count: i64,
     /// The revision that is read.
-    at: i64,
-    /// The maximum number of keys to collect in `found`.
+    revision: i64,
+    /// The maximum number of keys to collect in `changes`.
     max_keys: usize,
     /// The key at which the next call of [`Self::advance`] continues.
     next: Option<Box<[u8]>>,
@@ -98,13 +98,13 @@ pub(crate) fn select(
     group: &Group,
     request: &RangeRequest,
     current: i64,
-) -> Result<Selected, Refusal> {
-    let mut selected = Selected::begin(group, request, current)?;
-    selected.advance(group, request, usize::MAX);
-    Ok(selected)
+) -> Result<FoundKeys, Refusal> {
+    let mut found_keys = FoundKeys::begin(group, request, current)?;
+    found_keys.advance(group, request, usize::MAX);
+    Ok(found_keys)
 }
 
-impl Selected {
+impl FoundKeys {
     /// Validates a request, and starts with no keys found.
     pub fn begin(group: &Group, request: &RangeRequest, current: i64) -> Result<Self, Refusal> {
         check_range(request)?;
@@ -117,9 +117,9 @@ impl Selected {
             Ok(_) | Err(_) => usize::MAX,
         };
         Ok(Self {
-            found: Vec::new(),
+            changes: Vec::new(),
             count: 0,
-            at: revision_of(group, request, current)?,
+            revision: revision_of(group, request, current)?,
             max_keys,
             next: None,
         })
@@ -135,15 +135,18 @@ impl Selected {
                 self.next = Some(name.into());
                 return false;
             }
-            let Some(revision) = key.at(self.at) else {
+            let Some(revision) = key.revision_at(self.revision) else {
                 continue;
             };
             self.count += 1;
-            if self.found.len() < self.max_keys {
-                self.found
-                    .push(match group.in_memory_of(Some(key), revision) {
+            if self.changes.len() < self.max_keys {
+                self.changes
+                    .push(match group.cached_change_of(Some(key), revision) {
                         Some(change) => VisibleChange::InMemory(Arc::clone(change)),
-                        None => VisibleChange::Stored(revision, key.bytes_at(self.at).unwrap_or(0)),
+                        None => VisibleChange::Stored(
+                            revision,
+                            key.bytes_at(self.revision).unwrap_or(0),
+                        ),
                     });
             }
         }
@@ -156,7 +159,7 @@ impl Selected {
         if request.keys_only || may_omit_keys(request) {
             return 0;
         }
-        let bytes = self.found.iter().map(|found| match found {
+        let bytes = self.changes.iter().map(|found| match found {
             VisibleChange::InMemory(change) => change.row().len(),
             VisibleChange::Stored(_, bytes) => usize::try_from(*bytes).unwrap_or(0),
         });
@@ -167,20 +170,20 @@ impl Selected {
     /// only the list of found keys counts.
     pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
         if may_omit_keys(request) {
-            return self.found.capacity() * size_of::<VisibleChange>();
+            return self.changes.capacity() * size_of::<VisibleChange>();
         }
-        self.found.len() * size_of::<KeyValue>()
+        self.changes.len() * size_of::<KeyValue>()
     }
 
     /// Whether the read's revision is still available, which means that it has not been compacted.
     pub fn is_revision_readable(&self, group: &Group) -> bool {
-        group.state.compacted <= self.at
+        group.state.compacted <= self.revision
     }
 
     /// Whether the response can be built without the store.
     pub fn is_in_memory(&self) -> bool {
         let is_cached = |found: &VisibleChange| matches!(found, VisibleChange::InMemory(_));
-        self.found.iter().all(is_cached)
+        self.changes.iter().all(is_cached)
     }
 
     /// Whether `predicate` is true for every found key, for a transaction's comparison. Returns false if no key was found.
@@ -189,8 +192,8 @@ impl Selected {
         predicate: impl Fn(&KeyValue) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<bool, StoreError> {
-        let has_keys = !self.found.is_empty();
-        for found in self.found {
+        let has_keys = !self.changes.is_empty();
+        for found in self.changes {
             if !predicate(&found.change(&mut fetch)?.kv) {
                 return Ok(false);
             }
@@ -208,7 +211,7 @@ impl Selected {
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<Part>, StoreError> {
         let (mut kvs, mut next, mut limit) = (Vec::new(), self.next, request.limit);
-        let mut found = self.found.into_iter();
+        let mut found = self.changes.into_iter();
         while let Some(first) = found.next() {
             let mut kv = first.change(&mut fetch)?.kv.clone();
             bytes = bytes.saturating_sub(size(&kv));
@@ -234,7 +237,7 @@ impl Selected {
             rest.map(|key| RangeRequest {
                 key: key.into(),
                 limit,
-                revision: self.at,
+                revision: self.revision,
                 ..request.clone()
             }),
         )))
@@ -259,7 +262,7 @@ impl Selected {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        let fits = |change: &Change, added_bytes| added_bytes == 0 || budget.take(change);
+        let fits = |change: &Change, added_bytes| added_bytes == 0 || budget.try_spend(change);
         Ok(self
             .build_response_while(fits, request, header, fetch)?
             .unwrap_or_default())
@@ -275,7 +278,7 @@ impl Selected {
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<RangeResponse>, StoreError> {
         let drops_values = request.keys_only && request.sort_target != SortTarget::Value as i32;
-        let mut found = self.found;
+        let mut found = self.changes;
         if !needs_values(request) {
             // The order is by key, so the keys beyond the limit need not be fetched.
             if descends(request) {

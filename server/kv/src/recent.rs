@@ -22,8 +22,8 @@ pub(crate) struct Recent {
     stored_bytes: usize,
     /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
-    /// The newest revision in the queue at each of the last two calls of [`Self::age`], the earlier call first.
-    newest_at_aging: [Revision; 2],
+    /// The newest revision in the queue at each of the last two calls of [`Self::release_previous_values`], the earlier call first.
+    newest_at_release: [Revision; 2],
     /// The queue has every change after this revision.
     complete_after: Revision,
 }
@@ -51,7 +51,7 @@ impl Recent {
             stored_count: 0,
             stored_bytes: 0,
             unstored_bytes: 0,
-            newest_at_aging: Default::default(),
+            newest_at_release: Default::default(),
             complete_after: Revision {
                 main: revision,
                 sub: u32::MAX,
@@ -76,20 +76,20 @@ impl Recent {
         self.stored_bytes
     }
 
-    /// Whether any change may still hold a previous value that [`Self::age`] would free.
-    pub fn needs_aging(&self) -> bool {
+    /// Whether any change may still hold a previous value that [`Self::release_previous_values`] would free.
+    pub fn has_previous_values_to_free(&self) -> bool {
         let newest = self.changes.back();
-        newest.is_some_and(|newest| newest.change.revision > self.newest_at_aging[0])
+        newest.is_some_and(|newest| newest.change.revision > self.newest_at_release[0])
     }
 
     /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. A call frees only values
     /// that were already queued at the preceding call, so watchers have a full period to send them.
-    pub fn age(&mut self) {
+    pub fn release_previous_values(&mut self) {
         let count_up_to =
             |revision| (self.changes).partition_point(|at| at.change.revision <= revision);
         let (first, end) = (
-            count_up_to(self.newest_at_aging[0]),
-            count_up_to(self.newest_at_aging[1]),
+            count_up_to(self.newest_at_release[0]),
+            count_up_to(self.newest_at_release[1]),
         );
         for (at, item) in (first..).zip(self.changes.range_mut(first..end)) {
             let bytes = item.previous.take().map_or(0, |previous| previous.bytes());
@@ -100,9 +100,9 @@ impl Recent {
             }
         }
         let newest = self.changes.back().map(|newest| newest.change.revision);
-        self.newest_at_aging = [
-            self.newest_at_aging[1],
-            newest.unwrap_or(self.newest_at_aging[1]),
+        self.newest_at_release = [
+            self.newest_at_release[1],
+            newest.unwrap_or(self.newest_at_release[1]),
         ];
     }
 
@@ -190,15 +190,15 @@ mod tests {
         let mut recent = Recent::starting_after(1);
         let at = |main| Revision { main, sub: 0 };
         recent.push(change(2), Some(change(1)));
-        recent.age();
+        recent.release_previous_values();
         recent.push(change(3), Some(change(2)));
         assert_eq!(recent.unstored_bytes(), 4 * change(2).bytes());
-        recent.age();
+        recent.release_previous_values();
         assert!(recent.previous(at(2)).is_none() && recent.previous(at(3)).is_some());
         recent.on_stored(2);
-        assert!(recent.needs_aging());
-        recent.age();
-        assert!(!recent.needs_aging());
+        assert!(recent.has_previous_values_to_free());
+        recent.release_previous_values();
+        assert!(!recent.has_previous_values_to_free());
         let bytes = (recent.unstored_bytes(), recent.stored_bytes());
         assert_eq!(bytes, (0, 2 * change(2).bytes()));
     }

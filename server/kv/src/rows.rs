@@ -273,7 +273,7 @@ pub(crate) enum Setting {
     Lease {
         id: i64,
         ttl: i64,
-        renewed_by: Index,
+        renewal_index: Index,
     },
     /// The group's name.
     Name(String),
@@ -310,8 +310,8 @@ impl Setting {
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Lease {
-                ttl, renewed_by, ..
-            } => [ttl.to_le_bytes(), renewed_by.0.to_le_bytes()].concat(),
+                ttl, renewal_index, ..
+            } => [ttl.to_le_bytes(), renewal_index.0.to_le_bytes()].concat(),
             Self::Name(name) => name.into_bytes(),
             Self::Auth(row) => row.encode(),
             Self::Corrupt(_) => Vec::new(),
@@ -325,12 +325,12 @@ impl Setting {
         match kind {
             SETTING_LEASE => {
                 let id = i64::from_be_bytes(name.try_into().ok()?);
-                let (ttl, renewed_by) = (i64_at(value, 0)?, Index(u64_at(value, 8)?));
+                let (ttl, renewal_index) = (i64_at(value, 0)?, Index(u64_at(value, 8)?));
                 let is_valid = id != 0 && ttl > 0 && value.len() == 16;
                 is_valid.then_some(Self::Lease {
                     id,
                     ttl,
-                    renewed_by,
+                    renewal_index,
                 })
             }
             SETTING_NAME if name.is_empty() => {
@@ -422,7 +422,7 @@ mod tests {
         let lease = Setting::Lease {
             id: -5,
             ttl: 60,
-            renewed_by: Index(3),
+            renewal_index: Index(3),
         };
         assert_eq!(
             Setting::decode(&Setting::lease_key(-5), &lease.clone().encode()),

@@ -39,7 +39,7 @@ use super::store::View;
 const MAGIC: [u8; 8] = *b"MRKVSNAP";
 /// The version that is written. All earlier versions can be read.
 const VERSION: u32 = 2;
-const KIND_OLD_KEY: u8 = 1;
+const KIND_V1_KEY: u8 = 1;
 const KIND_REVISION: u8 = 2;
 const KIND_SETTING: u8 = 3;
 const KIND_END: u8 = 255;
@@ -60,8 +60,8 @@ pub(crate) struct GroupView {
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
     /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
-    dropped: Vec<Revision>,
-    /// The expected sum of the hashes of all changes, without those in `dropped`.
+    obsolete_changes: Vec<Revision>,
+    /// The expected sum of the hashes of all changes, without those in `obsolete_changes`.
     sum: Sum,
     settings: Rows,
     /// Replacements for stored changes that cannot be read. They are used only when a damaged store is salvaged.
@@ -77,7 +77,11 @@ impl GroupView {
             state: group.state,
             end: group.first_unstored(),
             unstored: group.recent.unstored().cloned().collect(),
-            dropped: group.dropped.iter().map(|change| change.revision).collect(),
+            obsolete_changes: group
+                .obsolete_changes
+                .iter()
+                .map(|change| change.revision)
+                .collect(),
             sum: group.keys.sum(),
             settings: group.settings.rows().clone(),
             substitutes: BTreeMap::new(),
@@ -103,11 +107,11 @@ impl GroupView {
 
     /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
-        // A head is a stored row whose value is left out if it is long. `complete` reads that value.
+        // A head is a stored row whose value is left out if it is long. `read_whole_change` reads that value.
         let stored = self.view.heads_between(first, self.end).map(|row| {
             let (revision, head) = row?;
             let substitute = self.substitutes.get(&revision).cloned();
-            substitute.map_or_else(|| self.view.complete(revision, head), Ok)
+            substitute.map_or_else(|| self.view.read_whole_change(revision, head), Ok)
         });
         let unstored = self
             .unstored
@@ -131,11 +135,11 @@ impl GroupView {
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let dropped: BTreeSet<&Revision> = self.dropped.iter().collect();
+        let obsolete_changes: BTreeSet<&Revision> = self.obsolete_changes.iter().collect();
         let mut sum = Sum::default();
         for change in self.changes(Revision::default()) {
             let change = change?;
-            if !dropped.contains(&change.revision) {
+            if !obsolete_changes.contains(&change.revision) {
                 sum += Sum::of_change(change.revision, checksum(change.row()));
                 take(&revision_key(change.revision), change.row())?;
             }
@@ -255,7 +259,7 @@ pub(crate) struct Reader<'a> {
     previous_key: Vec<u8>,
     counts: [u64; RowKind::ALL.len()],
     /// The number of rows of kind 1 so far; `None` unless the snapshot has version 1.
-    old_keys: Option<u64>,
+    v1_key_rows: Option<u64>,
 }
 
 impl<'a> Reader<'a> {
@@ -286,7 +290,7 @@ impl<'a> Reader<'a> {
             value: Vec::new(),
             previous_key: Vec::new(),
             counts: [0; RowKind::ALL.len()],
-            old_keys: (version == 1).then_some(0),
+            v1_key_rows: (version == 1).then_some(0),
         })
     }
 
@@ -299,10 +303,10 @@ impl<'a> Reader<'a> {
     pub fn next(&mut self) -> io::Result<Option<Row<'_>>> {
         let kind = loop {
             let [kind] = self.from.take_bytes()?;
-            match (kind, &mut self.old_keys) {
+            match (kind, &mut self.v1_key_rows) {
                 (KIND_REVISION, _) => break RowKind::Revision,
                 (KIND_SETTING, None) => break RowKind::Setting,
-                (KIND_OLD_KEY, Some(count)) => *count += 1,
+                (KIND_V1_KEY, Some(count)) => *count += 1,
                 (KIND_END, _) => return self.check_end().map(|()| None),
                 _ => return Err(invalid("a kind of row that is not known")),
             }
@@ -347,8 +351,8 @@ impl<'a> Reader<'a> {
     fn check_end(&mut self) -> io::Result<()> {
         let [revisions, settings] = self.counts;
         // Version 1 counts the rows of kind 1 first, and has no settings rows.
-        let counts = match self.old_keys {
-            Some(old_keys) => [old_keys, revisions],
+        let counts = match self.v1_key_rows {
+            Some(v1_key_rows) => [v1_key_rows, revisions],
             None => [revisions, settings],
         };
         for count in counts {
@@ -456,7 +460,7 @@ fn invalid(what: &'static str) -> io::Error {
 struct UnknownVersion(u32);
 
 /// Whether a state cannot be read because a newer version wrote it.
-pub(crate) fn is_newer(error: &io::Error) -> bool {
+pub(crate) fn is_from_newer_version(error: &io::Error) -> bool {
     error
         .get_ref()
         .is_some_and(<dyn std::error::Error + Send + Sync>::is::<UnknownVersion>)

@@ -27,7 +27,7 @@ impl<'a> Span<'a> {
     }
 
     /// Returns the remainder of the span from `key` on. The key must be within the span.
-    pub fn rest(self, key: &'a [u8]) -> Self {
+    pub fn starting_at(self, key: &'a [u8]) -> Self {
         match self {
             Self::One(_) => Self::One(key),
             Self::From(_) => Self::From(key),

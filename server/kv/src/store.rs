@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) use batch::Batch;
 pub(crate) use device::Device;
 pub use device::probe;
-pub(crate) use file::PIECE_BYTES;
+pub(crate) use file::SCRUB_READ_BYTES;
 pub use legacy::downgrade;
 use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::space::Priority;
@@ -131,10 +131,10 @@ impl Store {
         let mut trees = BTreeMap::<GroupId, Arc<Tree>>::new();
         for ((group, _), path) in found {
             if let Some(older) = trees.remove(&group) {
-                older.retire()?;
+                older.mark_deleted()?;
             }
-            let tree = Tree::at(group, path, &caches)?;
-            if !tree.is_retired() {
+            let tree = Tree::new(group, path, &caches)?;
+            if !tree.is_deleted() {
                 trees.insert(group, tree);
             }
         }
@@ -180,7 +180,7 @@ impl Store {
     /// Reads a stored change while a Raft entry is being applied. A partly applied entry cannot be abandoned, so transient errors
     /// are retried.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
-        (self.space).retry_on_shortage(|| self.view(group)?.expect_change(revision))
+        (self.space).retry_transient(|| self.view(group)?.required_change(revision))
     }
 
     /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
@@ -211,14 +211,16 @@ impl Store {
         let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
         let dir = self.dir.join(GROUPS).join(tree::name(group, generation));
         fs::create_dir(&dir).map_err(storage_error)?;
-        let tree = Tree::at(group, dir, &self.caches)?;
+        let tree = Tree::new(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
         // The retry happens here, because a later call could no longer retire the older tree.
-        self.space.retry_on_shortage(|| {
+        self.space.retry_transient(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))
                 .map_err(|error| tree.classify_error(storage_error(error)))?;
-            older.as_ref().map_or(Ok(()), |older| older.retire())?;
+            older
+                .as_ref()
+                .map_or(Ok(()), |older| older.mark_deleted())?;
             tree.create()
         })?;
         Ok(tree)
@@ -227,7 +229,7 @@ impl Store {
     /// Deletes a group's tree, durably. Its files are removed when its last view is dropped.
     pub fn remove(&self, group: GroupId) -> Result<(), StoreError> {
         if let Some(tree) = self.tree(group) {
-            self.space.retry_on_shortage(|| tree.retire())?;
+            self.space.retry_transient(|| tree.mark_deleted())?;
             self.trees.write().remove(&group);
         }
         Ok(())

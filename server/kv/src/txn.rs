@@ -40,19 +40,19 @@ pub(crate) struct Writer<'a> {
     /// The entry's term.
     pub term: Term,
     /// The number of changes that the entry has made so far.
-    pub changes: u32,
+    pub change_count: u32,
     /// The remaining memory for the values that the response returns. Once it is exceeded, the request is still executed, but its
     /// response is omitted.
     pub budget: ResponseBudget,
 }
 
 /// The branch that a transaction takes, and the paths of the transactions that are nested in that branch.
-struct Path {
+struct TxnPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<TxnPath>,
 }
 
-impl Path {
+impl TxnPath {
     fn branch<'a>(&self, request: &'a TxnRequest) -> &'a [RequestOp] {
         if self.succeeded {
             &request.success
@@ -65,7 +65,7 @@ impl Path {
 impl Writer<'_> {
     /// Returns the current revision, including this entry's changes so far.
     fn revision(&self) -> i64 {
-        self.group.state.revision + i64::from(self.changes > 0)
+        self.group.state.revision + i64::from(self.change_count > 0)
     }
 
     pub fn header(&self) -> ResponseHeader {
@@ -73,10 +73,10 @@ impl Writer<'_> {
     }
 
     /// Returns the revision of the entry's next change.
-    fn next(&self) -> Revision {
+    fn next_revision(&self) -> Revision {
         Revision {
             main: self.group.state.revision + 1,
-            sub: self.changes,
+            sub: self.change_count,
         }
     }
 
@@ -92,8 +92,8 @@ impl Writer<'_> {
 
     /// Records a change of the key `name`. `write` maps the key's current entry, if the key exists, to its new state.
     fn record(&mut self, name: &[u8], write: impl FnOnce(Option<&Key>) -> KeyValue) {
-        self.group.record(self.next(), name, write);
-        self.changes += 1;
+        self.group.record(self.next_revision(), name, write);
+        self.change_count += 1;
     }
 
     /// Checks a put against the current state: its lease must exist, and so must its key if it keeps the value or the lease.
@@ -132,7 +132,7 @@ impl Writer<'_> {
                 old = Some(self.group.fetch(self.store, &request.key, at)?);
             }
         }
-        let new_revision = self.next().main;
+        let new_revision = self.next_revision().main;
         self.record(&request.key, |live| {
             let kept_lease = live.filter(|_| request.ignore_lease);
             let kept_value = old.as_ref().filter(|_| request.ignore_value);
@@ -148,7 +148,7 @@ impl Writer<'_> {
             }
         });
         // The previous value is returned only if it fits into the response budget.
-        let returned = old.filter(|old| request.prev_kv && self.budget.take(old));
+        let returned = old.filter(|old| request.prev_kv && self.budget.try_spend(old));
         Ok(PutResponse {
             header: Some(self.header()),
             prev_kv: returned.map(|old| old.kv.clone()),
@@ -167,7 +167,7 @@ impl Writer<'_> {
         }
         let mut next = Some(request.key.clone());
         while let Some(first) = next {
-            let mut names = (self.group.keys.live(span.rest(&first)))
+            let mut names = (self.group.keys.live(span.starting_at(&first)))
                 .map(|(name, _)| Bytes::copy_from_slice(name));
             let to_delete: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
             next = names.next();
@@ -185,11 +185,11 @@ impl Writer<'_> {
     fn previous_values(&mut self, span: Span<'_>) -> Result<Vec<KeyValue>, StoreError> {
         let mut kvs = Vec::new();
         for (name, key) in self.group.keys.live(span) {
-            if self.budget.left().is_none() {
+            if self.budget.remaining().is_none() {
                 break;
             }
             let old = self.group.fetch(self.store, name, key.modified)?;
-            if self.budget.take(&old) {
+            if self.budget.try_spend(&old) {
                 kvs.push(old.kv.clone());
             }
         }
@@ -198,7 +198,7 @@ impl Writer<'_> {
 
     /// Deletes one existing key.
     pub fn delete(&mut self, key: &Bytes) {
-        let new_revision = self.next().main;
+        let new_revision = self.next_revision().main;
         self.record(key, |_| KeyValue {
             key: key.clone(),
             mod_revision: new_revision,
@@ -207,14 +207,14 @@ impl Writer<'_> {
     }
 
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, KvError> {
-        if self.budget.left().is_none() {
+        if self.budget.remaining().is_none() {
             return Ok(RangeResponse::default()); // the budget is exceeded, so the response is omitted anyway
         }
-        let selected = read::select(self.group, request, self.revision())?;
+        let found_keys = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
         let fetch = |at| store.fetch(id, at);
         let header = self.header();
-        Ok(selected.build_response_within(&mut self.budget, request, header, fetch)?)
+        Ok(found_keys.build_response_within(&mut self.budget, request, header, fetch)?)
     }
 
     /// Executes a transaction.
@@ -227,15 +227,15 @@ impl Writer<'_> {
     }
 
     /// Evaluates all comparisons before any change, including those of nested transactions.
-    fn choose_path(&self, request: &TxnRequest) -> Result<Path, StoreError> {
+    fn choose_path(&self, request: &TxnRequest) -> Result<TxnPath, StoreError> {
         let mut succeeded = true;
         for compare in &request.compare {
-            if !self.holds(compare)? {
+            if !self.comparison_holds(compare)? {
                 succeeded = false;
                 break;
             }
         }
-        let mut path = Path {
+        let mut path = TxnPath {
             succeeded,
             nested: Vec::new(),
         };
@@ -248,7 +248,7 @@ impl Writer<'_> {
     }
 
     /// Checks the operations on the chosen path, so that none of them is refused after the first change.
-    fn check(&self, request: &TxnRequest, path: &Path) -> Result<(), Refusal> {
+    fn check(&self, request: &TxnRequest, path: &TxnPath) -> Result<(), Refusal> {
         let mut nested = path.nested.iter();
         for op in path.branch(request) {
             match &op.request {
@@ -272,7 +272,11 @@ impl Writer<'_> {
     }
 
     /// Executes the operations on the chosen path.
-    fn execute_path(&mut self, request: &TxnRequest, path: &Path) -> Result<TxnResponse, KvError> {
+    fn execute_path(
+        &mut self,
+        request: &TxnRequest,
+        path: &TxnPath,
+    ) -> Result<TxnResponse, KvError> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in path.branch(request) {
@@ -310,9 +314,9 @@ impl Writer<'_> {
     }
 
     /// Whether a comparison holds for every key of its span. A value comparison on a missing key is false, even for "not equal".
-    fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
+    fn comparison_holds(&self, compare: &Compare) -> Result<bool, StoreError> {
         if !compares_value(compare) {
-            return Ok(holds_by_index(self.group, compare));
+            return Ok(metadata_comparison_holds(self.group, compare));
         }
         let mut has_keys = false;
         for (name, key) in live_keys(self.group, compare) {
@@ -333,7 +337,7 @@ pub(crate) fn compares_value(compare: &Compare) -> bool {
 
 /// Whether a comparison of a version, a revision or a lease holds for every key of its span. The index alone answers it.
 /// An empty span is compared as one key whose fields are zero.
-pub(crate) fn holds_by_index(group: &Group, compare: &Compare) -> bool {
+pub(crate) fn metadata_comparison_holds(group: &Group, compare: &Compare) -> bool {
     let mut live = live_keys(group, compare).peekable();
     if live.peek().is_none() {
         return compare_key(compare, &KeyValue::default());

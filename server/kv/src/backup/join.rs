@@ -261,7 +261,7 @@ impl Join {
         let live = self
             .keys
             .range(Span::From(b""))
-            .filter_map(|(_, key)| key.at(self.point));
+            .filter_map(|(_, key)| key.revision_at(self.point));
         for revision in live {
             let at = self
                 .spooled
@@ -272,7 +272,7 @@ impl Join {
                 let lease = Setting::Lease {
                     id: row.lease,
                     ttl: UNKNOWN_LEASE_SECONDS,
-                    renewed_by: Index::ZERO,
+                    renewal_index: Index::ZERO,
                 };
                 self.settings
                     .entry(Setting::lease_key(row.lease))

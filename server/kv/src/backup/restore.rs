@@ -123,7 +123,7 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
             id,
             ttl: ttl.max(1),
             // This is the log index at which an imported group starts.
-            renewed_by: BEGINNING.0,
+            renewal_index: BEGINNING.0,
         };
         settings.insert(Setting::lease_key(id), lease.encode());
     }

@@ -74,7 +74,7 @@ impl Cut {
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
         Ok(Self {
             version: Version::of(group),
-            digest: (!group.needs_sweep_step()).then(|| group.keys.sum().0),
+            digest: (!group.has_unfinished_sweep()).then(|| group.keys.sum().0),
             state: group.state,
             settings: group.settings.rows().clone(),
             after,

@@ -54,11 +54,11 @@ impl Group {
                 Setting::Lease {
                     id,
                     ttl,
-                    renewed_by,
-                } => self.leases.grant(id, ttl, renewed_by),
+                    renewal_index,
+                } => self.leases.grant(id, ttl, renewal_index),
                 Setting::Name(name) => self.name = name,
                 Setting::Auth(row) => self.auth.load(row),
-                Setting::Corrupt(member) => drop(self.corrupt.insert(member)),
+                Setting::Corrupt(member) => drop(self.corrupt_members.insert(member)),
                 Setting::Options(options) => self.options = options,
             }
             self.settings.load(&key, &value);

@@ -28,7 +28,7 @@ fn history(changes: &str) -> Keys {
 fn seen(keys: &Keys, from: i64, to: i64) -> Vec<Option<i64>> {
     let at = |at| {
         keys.get(b"k")
-            .and_then(|key| key.at(at))
+            .and_then(|key| key.revision_at(at))
             .map(|seen| seen.main)
     };
     (from..=to).map(at).collect()

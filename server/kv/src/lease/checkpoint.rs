@@ -3,7 +3,7 @@
 //! A lease's *age* is the time since its last renewal. The leader logs a checkpoint with a lower bound for each age, and a later
 //! leader continues from there. Without a checkpoint, leases get more time, never less.
 //!
-//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`Checkpoint`]. A version that
+//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version that
 //! does not know these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state, and is left
 //! out of snapshots and of the state's checksum.
 
@@ -24,7 +24,7 @@ const PRECISION: u64 = 64;
 
 /// The ages of a group's leases. The field numbers are reserved in [`Command`].
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Checkpoint {
+pub(crate) struct LeaseCheckpoint {
     /// The term in which the ages were measured.
     #[prost(uint64, tag = "16")]
     term: u64,
@@ -42,7 +42,7 @@ struct AgeBucket {
     age_millis: u64,
 }
 
-impl Checkpoint {
+impl LeaseCheckpoint {
     /// Creates a checkpoint. `ages` yields the index of the last renewal and the age of each lease.
     pub fn new(term: Term, ages: impl Iterator<Item = (Index, Duration)>) -> Self {
         let mut min_ages = BTreeMap::new();
@@ -96,9 +96,9 @@ impl Checkpoint {
         Self::decode(message).ok().filter(|_| is_valid)
     }
 
-    /// Returns the age of a lease whose last renewal is the entry `renewed_by`, or `None` if that entry is newer than all buckets.
-    pub fn age(&self, renewed_by: Index) -> Option<Duration> {
-        let covering = self.buckets.partition_point(|m| m.index >= renewed_by.0);
+    /// Returns the age of a lease whose last renewal is the entry `renewal_index`, or `None` if that entry is newer than all buckets.
+    pub fn age(&self, renewal_index: Index) -> Option<Duration> {
+        let covering = self.buckets.partition_point(|m| m.index >= renewal_index.0);
         let bucket = self.buckets[..covering].last()?;
         Some(Duration::from_millis(bucket.age_millis))
     }
@@ -113,10 +113,10 @@ mod tests {
         const LEASES: u64 = 100_000;
         let age = |index| Duration::from_millis(36 * (LEASES - index));
         let ages = (0..LEASES).map(|index| (Index(index), age(index)));
-        let command = Checkpoint::new(Term(3), ages).to_command();
+        let command = LeaseCheckpoint::new(Term(3), ages).to_command();
         assert!(command.len() < 8 << 10, "{} bytes", command.len());
-        assert_eq!(Checkpoint::in_entry(&command, Term(4)), None);
-        let checkpoint = Checkpoint::in_entry(&command, Term(3)).expect("its term");
+        assert_eq!(LeaseCheckpoint::in_entry(&command, Term(4)), None);
+        let checkpoint = LeaseCheckpoint::in_entry(&command, Term(3)).expect("its term");
         for index in 0..LEASES {
             let logged = checkpoint.age(Index(index)).expect("it is covered");
             let error = age(index).checked_sub(logged).expect("a lower bound");
@@ -124,8 +124,8 @@ mod tests {
         }
         assert_eq!(checkpoint.age(Index(LEASES)), None);
         let mut row = checkpoint.to_row();
-        assert_eq!(Checkpoint::from_row(&row), Some(checkpoint));
+        assert_eq!(LeaseCheckpoint::from_row(&row), Some(checkpoint));
         row[9] ^= 1;
-        assert_eq!(Checkpoint::from_row(&row), None);
+        assert_eq!(LeaseCheckpoint::from_row(&row), None);
     }
 }

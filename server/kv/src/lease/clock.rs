@@ -1,6 +1,6 @@
 //! Measures the ages of a group's leases. The age is the time since the last renewal during which the group had a leader.
 //!
-//! Only the leader's clock counts. In each term it starts from the last [`Checkpoint`], a log entry with the ages so far. So the
+//! Only the leader's clock counts. In each term it starts from the last [`LeaseCheckpoint`], a log entry with the ages so far. So the
 //! time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the
 //! leases.
 //!
@@ -11,7 +11,7 @@
 use std::time::{Duration, Instant};
 
 use super::Lease;
-use super::checkpoint::Checkpoint;
+use super::checkpoint::LeaseCheckpoint;
 
 /// The range of intervals between checkpoints under a stable leader; see [`Clock::needs_checkpoint`].
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 pub(crate) struct Clock {
     /// When this node applied the first entry of the current term, or loaded the group.
     term_started_at: Instant,
-    checkpoint: Checkpoint,
+    checkpoint: LeaseCheckpoint,
     /// When this node applied the checkpoint.
     checkpointed_at: Instant,
     /// Whether the checkpoint has yet to be written to the store.
@@ -56,7 +56,7 @@ impl Default for Clock {
         let now = Instant::now();
         Self {
             term_started_at: now,
-            checkpoint: Checkpoint::default(),
+            checkpoint: LeaseCheckpoint::default(),
             checkpointed_at: now,
             is_unstored: false,
             has_newer_snapshot: false,
@@ -66,7 +66,7 @@ impl Default for Clock {
 
 impl Clock {
     /// Creates the clock of a group that is loaded from the store.
-    pub fn load(checkpoint: Option<Checkpoint>) -> Self {
+    pub fn load(checkpoint: Option<LeaseCheckpoint>) -> Self {
         Self {
             checkpoint: checkpoint.unwrap_or_default(),
             ..Self::default()
@@ -74,7 +74,7 @@ impl Clock {
     }
 
     /// Takes the checkpoint if it has yet to be written to the store. The caller must write it, or call [`Self::mark_unstored`].
-    pub fn take_unstored(&mut self) -> Option<Checkpoint> {
+    pub fn take_unstored(&mut self) -> Option<LeaseCheckpoint> {
         std::mem::take(&mut self.is_unstored).then(|| self.checkpoint.clone())
     }
 
@@ -83,12 +83,12 @@ impl Clock {
     }
 
     /// Restarts the measurement. This is called at the first entry of a term, and when the time up to now must not count.
-    pub fn on_term(&mut self) {
+    pub fn restart(&mut self) {
         self.term_started_at = Instant::now();
     }
 
     /// Records an applied checkpoint.
-    pub fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
+    pub fn on_checkpoint(&mut self, checkpoint: LeaseCheckpoint) {
         (self.checkpoint, self.checkpointed_at) = (checkpoint, Instant::now());
         (self.is_unstored, self.has_newer_snapshot) = (true, false);
     }
@@ -99,7 +99,7 @@ impl Clock {
     }
 
     /// Returns the longest possible tenure in the current term. Ages that are computed from it are upper bounds.
-    pub fn term(&self) -> Tenure {
+    pub fn longest_tenure(&self) -> Tenure {
         Tenure {
             since: self.term_started_at,
             now: Instant::now(),
@@ -107,7 +107,7 @@ impl Clock {
     }
 
     /// Returns the part of a tenure that lies in the current term.
-    pub fn in_term(&self, tenure: Tenure) -> Tenure {
+    pub fn limit_to_current_term(&self, tenure: Tenure) -> Tenure {
         let since = tenure.since.max(self.term_started_at);
         Tenure { since, ..tenure }
     }
@@ -116,7 +116,7 @@ impl Clock {
     /// - its age in the checkpoint, plus the part of the tenure after the checkpoint;
     /// - the part of the tenure after its renewal.
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
-        let logged = self.checkpoint.age(lease.renewed_by);
+        let logged = self.checkpoint.age(lease.renewal_index);
         let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
         tenure
             .after(lease.renewed_at)
@@ -131,7 +131,7 @@ impl Clock {
     ///
     /// A new leader waits only a third of its tenure, so that leases expire even if the leader changes often.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
-        let ttl = lease.granted();
+        let ttl = lease.ttl_duration();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let interval = stable_interval.min(ttl / 2).min(tenure.length() / 3);
         let unlogged_time = tenure.after(lease.renewed_at.max(self.checkpointed_at));
@@ -140,7 +140,7 @@ impl Clock {
 
     /// Simulates the passing of time.
     #[cfg(test)]
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance_time(&mut self, time: Duration) {
         self.term_started_at -= time;
         self.checkpointed_at -= time;
     }

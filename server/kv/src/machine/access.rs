@@ -3,7 +3,6 @@
 //! Each group has a *slot*, which holds its in-memory state and its locks. The group's *index* (its map of keys) is loaded on
 //! demand, and `read_without_index` avoids loading it. A method whose name ends in `_now` never blocks.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
@@ -29,10 +28,10 @@ impl KvMachine {
     /// Works like [`Self::caller`], but never blocks. Returns `None` if the group's state is not available at once. Also returns
     /// `None` if the credentials are rejected, because newer auth rules may accept them.
     pub fn caller_now(&self, group: GroupId, credentials: &Credentials) -> Option<Caller> {
-        if self.is_open(group) {
+        if self.is_auth_disabled(group) {
             return Some(Caller::default());
         }
-        let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
+        let slot = self.inner.find_slot(group)?;
         slot.memory
             .try_read()?
             .up_to_date_group()?
@@ -43,8 +42,8 @@ impl KvMachine {
 
     /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: while an entry is
     /// being applied, only the token's signature is checked.
-    pub fn seems_known(&self, group: GroupId, credentials: &Credentials) -> bool {
-        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+    pub(crate) fn seems_authenticated(&self, group: GroupId, credentials: &Credentials) -> bool {
+        let Some(slot) = self.inner.find_slot(group) else {
             return false;
         };
         match credentials {
@@ -67,7 +66,7 @@ impl KvMachine {
     }
 
     /// Whether a group is open to everyone: its authentication is known to be disabled. Never waits.
-    pub fn is_open(&self, group: GroupId) -> bool {
+    pub(crate) fn is_auth_disabled(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
@@ -121,7 +120,7 @@ impl KvMachine {
 
     /// Whether [`Self::check_request`] would succeed. Never blocks, and returns false if the group's state is unavailable.
     pub fn allows_now(&self, group: GroupId, credentials: &Credentials, request: &Request) -> bool {
-        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+        let Some(slot) = self.inner.find_slot(group) else {
             return false;
         };
         let allows = |group: &Group| {
@@ -168,19 +167,19 @@ impl KvMachine {
         Ok(issued?.map_err(Refusal::from)?)
     }
 
-    /// Runs the query `ask` on a group's auth rules, and returns a response header with its result. The group must have applied
+    /// Runs the query `query` on a group's auth rules, and returns a response header with its result. The group must have applied
     /// the entry `needed`.
-    pub fn ask_auth<T>(
+    pub(crate) fn query_auth<T>(
         &self,
         group: GroupId,
         needed: Index,
         credentials: &Credentials,
-        ask: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
+        query: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<(ResponseHeader, T), KvError> {
         self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
             let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
-            let value = ask(&group.auth, &caller).map_err(Refusal::from)?;
+            let value = query(&group.auth, &caller).map_err(Refusal::from)?;
             Ok((group.header(), value))
         })?
     }

@@ -29,10 +29,10 @@ use crate::check::{
     MAX_LARGE_TXN_OPS, MAX_TXN_OPS, check_delete, check_lease, check_put, check_txn_within,
 };
 use crate::command::{Operation, Request, decode_operation};
-use crate::contain::contain;
+use crate::contain::contain_panic;
 use crate::error::{KvError, Refusal};
 use crate::group::Group;
-use crate::lease::checkpoint::Checkpoint;
+use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::read::ResponseBudget;
 use crate::rows::Setting;
 use crate::txn::Writer;
@@ -82,7 +82,10 @@ impl KvMachine {
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
             let (id, end, mut budget) = (run[0].0, outcomes.len() + run.len(), MAX_RESPONSE_BYTES);
             // A slot holds one group's in-memory state and its locks.
-            let Some(slot) = inner.find(id).filter(|_| !inner.has_too_much_unstored()) else {
+            let Some(slot) = inner
+                .find_slot(id)
+                .filter(|_| !inner.has_too_much_unstored())
+            else {
                 break;
             };
             // Deferred entries wait for the group's key index to load. Later entries must not overtake them.
@@ -93,7 +96,7 @@ impl KvMachine {
             else {
                 break;
             };
-            Inner::apply_and_publish(&slot, memory, |memory| {
+            Inner::apply_and_notify(&slot, memory, |memory| {
                 for (_, entry) in run {
                     if !matches!(memory, Memory::Loaded(group) if is_light(group, entry)) {
                         break;
@@ -153,7 +156,7 @@ impl Inner {
         outcomes: &mut Outputs<ApplyOutcome>,
     ) -> Result<(), KvError> {
         let id = run[0].0;
-        let slot = self.slot(id);
+        let slot = self.find_or_create_slot(id);
         let deferred_error = slot.deferred.lock().error();
         if let Some(error) = deferred_error {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
@@ -178,7 +181,7 @@ impl Inner {
                 .opened_group()
                 .map_or(0, |group| group.recent.unstored_bytes())
         };
-        Self::apply_and_publish(&slot, memory, |memory| {
+        Self::apply_and_notify(&slot, memory, |memory| {
             let (limit, started_at) = (unstored_bytes_of(memory) + RUN_BYTES, Instant::now());
             for (_, entry) in run {
                 outcomes.push(self.apply_to_outcome(id, memory, entry, budget, halted)?);
@@ -196,7 +199,7 @@ impl Inner {
     }
 
     /// Calls `apply`, updates the slot's lock-free copies of the group's state, and notifies the watchers.
-    fn apply_and_publish(
+    fn apply_and_notify(
         slot: &Slot,
         mut memory: RwLockWriteGuard<'_, Memory>,
         apply: impl FnOnce(&mut Memory) -> Result<(), KvError>,
@@ -209,13 +212,13 @@ impl Inner {
         let old_edit_count = edits(&memory);
         let result = apply(&mut memory);
         if matches!(&*memory, Memory::Loaded(group) if group.state.applied == Index::ZERO) {
-            *memory = Memory::Unknown; // nothing was applied
+            *memory = Memory::Absent; // nothing was applied
         }
         if edits(&memory) != old_edit_count {
             // An edit counts as a use of the key index, which keeps the index in memory.
-            slot.touch();
+            slot.mark_index_used();
         }
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         Self::notify_watchers(slot, memory);
         result
     }
@@ -253,7 +256,7 @@ impl Inner {
                     self.publish_check(id, entry.index, check);
                 }
                 match (&result, memory.opened_group()) {
-                    (Ok(Response::Named), Some(group)) => self.publish_name(group),
+                    (Ok(Response::Named), Some(group)) => self.publish_name_and_port(group),
                     (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),
                     _ => {} // the entry changes neither the name nor the port
                 }
@@ -283,13 +286,13 @@ impl Inner {
         entry: &Entry,
         budget: &mut usize,
     ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
-        if matches!(memory, Memory::Unknown | Memory::Loading(_)) {
+        if matches!(memory, Memory::Absent | Memory::Loading(_)) {
             self.load_or_create(id, memory)?;
         }
         let group = match memory {
             Memory::Loaded(group) | Memory::Idle(group) => group,
             Memory::Damaged => return Err(damaged(id).into()),
-            Memory::Unknown | Memory::Loading(_) | Memory::Discarded => {
+            Memory::Absent | Memory::Loading(_) | Memory::Discarded => {
                 return Err(KvError::BeingRestored(id).into());
             }
         };
@@ -298,19 +301,19 @@ impl Inner {
             store: &self.store,
             index: entry.index,
             term: entry.term,
-            changes: 0,
+            change_count: 0,
             budget: ResponseBudget::new(*budget),
         };
-        let (error, is_partly_applied) = match contain(|| apply_entry(&mut writer, entry)) {
+        let (error, is_partly_applied) = match contain_panic(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
                 // A response that exceeds the budget is omitted. The request has still taken effect.
-                let Some(left) = writer.budget.left() else {
+                let Some(left) = writer.budget.remaining() else {
                     return Ok(result.map(|_| Response::Unanswered));
                 };
                 *budget = left;
                 return Ok(result);
             }
-            Ok(Err(error)) => (error.into(), writer.changes > 0),
+            Ok(Err(error)) => (error.into(), writer.change_count > 0),
             Err(panic) => (panic.into(), true),
         };
         if is_partly_applied {
@@ -320,7 +323,7 @@ impl Inner {
     }
 
     /// Publishes a group's name and port for routing. A group that has applied nothing knows neither yet, and is skipped.
-    pub(super) fn publish_name(&self, group: &Group) {
+    pub(super) fn publish_name_and_port(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
             self.names
                 .update(group.id, &group.name, group.options.fence);
@@ -334,7 +337,7 @@ impl Inner {
         match self
             .store
             .space
-            .retry_on_shortage(|| self.build(id, memory))
+            .retry_transient(|| self.load_index(id, memory))
         {
             Err(KvError::BeingRestored(_)) => {
                 *memory = Memory::Loaded(Group::empty(id, &self.cached));
@@ -352,7 +355,7 @@ pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
     match is_command.then(|| decode_operation(entry.payload.clone())) {
         Some(Ok(Some(Operation::Request { request, .. }))) => {
-            is_edit(group, &request) || group.needs_sweep_step()
+            is_edit(group, &request) || group.has_unfinished_sweep()
         }
         Some(Ok(Some(Operation::Options(_) | Operation::Fence(..)))) => true,
         Some(Ok(None) | Err(_)) | None => false,
@@ -388,7 +391,7 @@ fn apply_entry(
         });
     }
     if entry.term != writer.group.state.term {
-        writer.group.leases.clock.on_term();
+        writer.group.leases.clock.restart();
     }
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
@@ -398,14 +401,14 @@ fn apply_entry(
                 request: Request::LeaseExpire(LeaseExpiry { id: 0, .. }),
                 ..
             })) => {
-                if let Some(checkpoint) = Checkpoint::in_entry(&entry.payload, entry.term) {
+                if let Some(checkpoint) = LeaseCheckpoint::in_entry(&entry.payload, entry.term) {
                     writer.group.leases.clock.on_checkpoint(checkpoint);
                 }
                 Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
             }
             // A *fence* is an entry after which the group rejects requests that were sent to its former name (see `fence.rs`).
             Ok(Some(Operation::Request { request, .. }))
-                if writer.is_fenced_off(&request, &entry.payload) =>
+                if writer.is_rejected_by_fence(&request, &entry.payload) =>
             {
                 Err(Refusal::Renamed.into())
             }
@@ -433,7 +436,7 @@ fn apply_entry(
     let result = match result {
         Ok(response) => Ok(response),
         Err(KvError::Refused(refusal)) => {
-            assert_eq!(writer.changes, 0, "a refused request changes nothing");
+            assert_eq!(writer.change_count, 0, "a refused request changes nothing");
             Err(refusal)
         }
         Err(error) => return Err(error),
@@ -492,7 +495,7 @@ impl Writer<'_> {
             Request::Name(request) => self.rename(request)?,
             Request::Auth(request) => Response::Auth(self.change_auth(request)?),
             // This adds the digest of this replica's state to a consistency check.
-            Request::Check(check) => Response::Checked(self.fingerprinted(check)),
+            Request::Check(check) => Response::Checked(self.with_fingerprint(check)),
             Request::Alarm(request) => Response::Alarm(self.change_alarm(&request)),
         })
     }
@@ -581,7 +584,7 @@ impl Writer<'_> {
     /// Revokes a lease that the leader found overdue, unless a renewal was applied since.
     fn expire(&mut self, request: &LeaseExpiry) -> Result<Response, Refusal> {
         let lease = self.group.leases.get(request.id);
-        if lease.is_some_and(|lease| lease.renewed_by == Index(request.renewed_by)) {
+        if lease.is_some_and(|lease| lease.renewal_index == Index(request.renewed_by)) {
             return Ok(Response::LeaseRevoke(self.revoke(request.id)?));
         }
         Err(Refusal::LeaseNotFound)

@@ -19,8 +19,8 @@ use super::{Inner, KvMachine, Memory, Slot, jobs};
 use crate::change::Change;
 use crate::error::{KvError, StoreError};
 use crate::group::Group;
-use crate::keys::Dropped;
-use crate::lease::checkpoint::Checkpoint;
+use crate::keys::ObsoleteChange;
+use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::rows::Summary;
 use crate::store::Batch;
 
@@ -29,9 +29,9 @@ const MAX_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start replays the remaining entries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of small groups that a stopping node stores. A node with few groups thus leaves nothing to replay.
-const SMALL_STOP_CHECKPOINTS: usize = 32;
+const MAX_SMALL_GROUPS_AT_STOP: usize = 32;
 /// The size up to which a group counts as small; see [`KvMachine::small_group_bytes`].
-const SMALL_BYTES: u64 = 1 << 20;
+const SMALL_GROUP_BYTES: u64 = 1 << 20;
 
 /// Everything that has changed in a group since its last checkpoint.
 struct Delta {
@@ -44,10 +44,10 @@ struct Delta {
     /// The changed rows that are not keys, such as leases and users. A value of `None` deletes its row.
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// The changes that a compaction has made obsolete, whose rows are deleted.
-    dropped: Vec<Dropped>,
+    obsolete_changes: Vec<ObsoleteChange>,
     /// The ages of the leases as the leader last logged them, if they are not stored yet. The next leader continues from these
     /// ages.
-    leases: Option<Checkpoint>,
+    leases: Option<LeaseCheckpoint>,
 }
 
 impl Delta {
@@ -59,7 +59,7 @@ impl Delta {
             edits: group.unstored.edits(),
             changes: group.recent.unstored().cloned().collect(),
             settings: group.settings.take_unstored(),
-            dropped: group.dropped.clone(),
+            obsolete_changes: group.obsolete_changes.clone(),
             leases: group.leases.clock.take_unstored(),
         })
     }
@@ -67,22 +67,26 @@ impl Delta {
     /// Writes the batch. Changes and deletions are merged by revision on the fly, because a sorted copy of both would take half
     /// as much memory as the changes.
     fn write(&mut self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
-        self.dropped.sort_unstable_by_key(|change| change.revision);
+        self.obsolete_changes
+            .sort_unstable_by_key(|change| change.revision);
         // A change that was dropped before it was ever stored gets only a deletion.
         let puts = self.changes.iter().filter(|change| {
-            let found = (self.dropped).binary_search_by_key(&change.revision, |it| it.revision);
+            let found =
+                (self.obsolete_changes).binary_search_by_key(&change.revision, |it| it.revision);
             found.is_err()
         });
         let bytes = puts.clone().map(|change| change.row().len() as u64);
         inner.store.write(id, bytes.sum(), |batch: &mut Batch<'_>| {
-            let mut deletions = self.dropped.iter().peekable();
+            let mut deletions = self.obsolete_changes.iter().peekable();
             for change in puts.clone() {
-                while let Some(dropped) = deletions.next_if(|it| it.revision < change.revision) {
-                    batch.remove_change(*dropped)?;
+                while let Some(obsolete_changes) =
+                    deletions.next_if(|it| it.revision < change.revision)
+                {
+                    batch.remove_change(*obsolete_changes)?;
                 }
                 batch.put_change(change.revision, change.row())?;
             }
-            deletions.try_for_each(|dropped| batch.remove_change(*dropped))?;
+            deletions.try_for_each(|obsolete_changes| batch.remove_change(*obsolete_changes))?;
             for (key, value) in &self.settings {
                 batch.put_setting(key, value.as_deref())?;
             }
@@ -95,7 +99,9 @@ impl Delta {
 
     /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
     fn on_stored(&self, group: &mut Group, recent_bytes: usize) {
-        group.dropped = group.dropped.split_off(self.dropped.len());
+        group.obsolete_changes = group
+            .obsolete_changes
+            .split_off(self.obsolete_changes.len());
         group.recent.on_stored(self.changes.len());
         group.recent.trim(recent_bytes);
         (group.unstored).on_stored(self.edits, self.summary.state.applied);
@@ -135,8 +141,8 @@ impl KvMachine {
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
             Ok(()) => Ok(self.applied(id).is_ok()),
-            // `passes` is true for a transient error.
-            Err(error) if error.passes() => Ok(false),
+            // `is_retryable` is true for a transient error.
+            Err(error) if error.is_retryable() => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -147,13 +153,13 @@ impl KvMachine {
     /// - a few small groups. The others are skipped, because replaying their logs costs less than the syncs of their checkpoints.
     ///
     /// An election alone causes no checkpoint.
-    pub(crate) fn flush_edits(&self) -> Result<(), KvError> {
+    pub(crate) fn checkpoint_before_stop(&self) -> Result<(), KvError> {
         let (inner, started_at) = (&self.inner, Instant::now());
         let (mut to_store, mut small) = (Vec::new(), Vec::new());
         for (id, slot) in inner.all_slots() {
-            slot.edit(|group| {
-                let is_large =
-                    group.keys.changes() > MAX_INLINE_LOAD_ROWS || group.bytes() > SMALL_BYTES;
+            slot.with_group_mut(|group| {
+                let is_large = group.keys.changes() > MAX_INLINE_LOAD_ROWS
+                    || group.bytes() > SMALL_GROUP_BYTES;
                 if group.unstored.is_urgent() || (is_large && group.unstored.has_edits()) {
                     to_store.push(id);
                 } else if group.unstored.has_edits() {
@@ -161,7 +167,7 @@ impl KvMachine {
                 }
             });
         }
-        to_store.extend(small.into_iter().take(SMALL_STOP_CHECKPOINTS));
+        to_store.extend(small.into_iter().take(MAX_SMALL_GROUPS_AT_STOP));
         let flush = |id| {
             let has_time = started_at.elapsed() < STOP_TIMEOUT;
             if has_time {
@@ -176,28 +182,28 @@ impl KvMachine {
     /// Returns the size below which syncs dominate the time of a checkpoint or a snapshot. Dozens of such groups are in memory at
     /// once, so the size is lower on a small node.
     pub(crate) fn small_group_bytes(&self) -> u64 {
-        SMALL_BYTES.min(self.inner.budget.indexes as u64 / 256)
+        SMALL_GROUP_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
 }
 
 impl Inner {
     /// Writes a group's checkpoint, durably. Damage is not returned as an error: it halts the group.
     pub(super) fn checkpoint(&self, id: GroupId) -> Result<(), StoreError> {
-        let Some(slot) = self.find(id) else {
+        let Some(slot) = self.find_slot(id) else {
             return Ok(());
         };
         let _checkpoint_lock = slot.checkpoint_lock.lock();
-        let Some(mut delta) = slot.edit(Delta::take).flatten() else {
+        let Some(mut delta) = slot.with_group_mut(Delta::take).flatten() else {
             return Ok(());
         };
         match self.write_delta(id, &mut delta) {
             Ok(()) => {
                 let share = self.budget.recent / self.scheduler.loaded_groups().max(1);
-                slot.edit(|group| delta.on_stored(group, share.min(MAX_RECENT_BYTES)));
+                slot.with_group_mut(|group| delta.on_stored(group, share.min(MAX_RECENT_BYTES)));
                 Ok(())
             }
             Err(error) => {
-                slot.edit(|group| delta.mark_unstored(group));
+                slot.with_group_mut(|group| delta.mark_unstored(group));
                 halt_if_damaged(id, &slot, error)
             }
         }
@@ -223,7 +229,7 @@ impl Inner {
     /// If those changes alone exceed the memory budget of all groups, they are stored first. Otherwise: 1. a backup keeps the
     /// changes of a large deletion in memory; 2. a checkpoint stores them, so the next large deletion is admitted; 3. the node runs
     /// out of memory, and the kernel kills it.
-    pub(super) fn take_view<T>(
+    pub(super) fn capture_state<T>(
         &self,
         id: GroupId,
         needs_keys: bool,
@@ -233,9 +239,9 @@ impl Inner {
         if let Some(view) = self.read_group(id, needs_keys, |it| is_small(it).then(|| view(it)))? {
             return Ok(view);
         }
-        let stored = self.find(id).and_then(|slot| {
+        let stored = self.find_slot(id).and_then(|slot| {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
-            self.with_loaded(id, |group| {
+            self.with_loaded_group(id, |group| {
                 if !is_small(group)
                     && let Err(error) = self.checkpoint_locked(group)
                 {
@@ -307,7 +313,7 @@ pub(super) fn halt_if_damaged(
     let mut memory = slot.memory.write();
     if memory.opened_group().is_some() {
         *memory = Memory::Damaged;
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
     }
     Ok(())
 }

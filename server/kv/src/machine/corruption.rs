@@ -55,7 +55,13 @@ impl KvMachine {
     /// are skipped: a group that was not used since the node started has not changed either.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
-        let describe = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
+        let describe = |group: &Group| {
+            (
+                group.id,
+                group.state.revision,
+                !group.corrupt_members.is_empty(),
+            )
+        };
         loaded
             .filter_map(|group| self.inner.read_without_index(*group, describe).ok())
             .collect()
@@ -67,7 +73,7 @@ impl KvMachine {
         // A slot holds one group's in-memory state and its locks.
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
-            slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
+            slot.needs_comparison.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
         });
         to_compare.map(|(id, _)| *id).collect()
     }
@@ -83,7 +89,7 @@ impl KvMachine {
     /// Returns the members that have the CORRUPT alarm.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
         self.inner
-            .read_without_index(group, |group| group.corrupt.clone())
+            .read_without_index(group, |group| group.corrupt_members.clone())
     }
 
     /// Whether any member has the CORRUPT alarm. Never waits.
@@ -104,7 +110,7 @@ impl KvMachine {
 impl Inner {
     /// Refuses a read of a group in which this member has the CORRUPT alarm.
     pub(super) fn check_not_corrupt(&self, group: &Group) -> Result<(), KvError> {
-        if group.corrupt.contains(&self.member) {
+        if group.corrupt_members.contains(&self.member) {
             return Err(Refusal::Corrupt.into());
         }
         Ok(())
@@ -126,7 +132,7 @@ impl Inner {
 
 impl Writer<'_> {
     /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute it at this entry.
-    pub(super) fn fingerprinted(&mut self, mut check: HistoryCheck) -> HistoryCheck {
+    pub(super) fn with_fingerprint(&mut self, mut check: HistoryCheck) -> HistoryCheck {
         if begins_with_digests(&check) {
             check.hash = self.group.fingerprint();
             self.group.mark_compared();
@@ -136,7 +142,7 @@ impl Writer<'_> {
 
     /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
-        let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt);
+        let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt_members);
         let is_changed = match AlarmAction::try_from(request.action) {
             _ if request.alarm != AlarmType::Corrupt as i32 => false,
             Ok(AlarmAction::Activate) => corrupt.insert(member_id),

@@ -7,7 +7,6 @@
 //! The unit of work is a visit of one key (`Work::looks`). A request's *reach* is the keys, leases and users that it touches.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -52,9 +51,9 @@ const MAX_NONBLOCKING_STEPS: usize = 6;
 pub struct Reach {
     ranges: Vec<Range>,
     /// The keys that the request attaches to leases, each with its lease id.
-    attached: Vec<(i64, Bytes)>,
+    lease_attachments: Vec<(i64, Bytes)>,
     /// The id of the lease that the request revokes.
-    revoked: Option<i64>,
+    revoked_lease: Option<i64>,
     auth_change: Option<Change>,
 }
 
@@ -74,8 +73,12 @@ enum KeyUse {
     /// The keys are read from the index, and up to this many values are returned. Responses have their own size limit.
     Return(u64),
     /// The response returns the last `limit` keys. The count visits keys in ascending order, so it does not know which are the
-    /// last. It estimates `limit` times the `largest` value size so far, but at most `all`, the total size so far.
-    ReturnLast { limit: u64, largest: u64, all: u64 },
+    /// last. It estimates `limit` times the `largest` value size so far, but at most `total`, the total size so far.
+    ReturnLast {
+        limit: u64,
+        largest: u64,
+        total: u64,
+    },
     /// All values are fetched, whether or not they are returned. Each costs this many key visits.
     Fetch(u64),
     /// The keys are deleted, and up to this many of their values are returned.
@@ -95,7 +98,7 @@ impl KvMachine {
             Request::Txn(txn) => reach.add_txn(txn),
             Request::Put(put) => reach.add_put(put),
             Request::DeleteRange(delete) => reach.add_deletion(delete),
-            Request::LeaseRevoke(revoke) => reach.revoked = Some(revoke.id),
+            Request::LeaseRevoke(revoke) => reach.revoked_lease = Some(revoke.id),
             Request::Auth(auth) => reach.auth_change.clone_from(&auth.change),
             Request::Compact(_)
             | Request::AutoCompact(_)
@@ -109,9 +112,9 @@ impl KvMachine {
         self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log (see `consult`). Only key visits
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log (see `read_only_txn`). Only key visits
     /// count, because fetching its values blocks no other request, and its thread time is charged separately.
-    pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
+    pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
         reach.ranges.retain(|range| !range.end.is_empty());
@@ -127,17 +130,17 @@ impl KvMachine {
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
         // In a small group, only long keys can fill a lease, so short keys need no check.
-        if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
+        if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
-            reach.attached.retain(|(_, key)| is_long(key));
+            reach.lease_attachments.retain(|(_, key)| is_long(key));
         }
         let is_more_than_a_get =
             |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch(_));
         let needs_counting = reach.ranges.len() > MAX_UNCOUNTED_READS
             || reach.ranges.iter().any(is_more_than_a_get)
-            || !reach.attached.is_empty()
-            || reach.revoked.is_some()
-            || reach.multiplies();
+            || !reach.lease_attachments.is_empty()
+            || reach.revoked_lease.is_some()
+            || reach.amplifies_writes();
         needs_counting.then_some(reach)
     }
 
@@ -160,7 +163,7 @@ impl KvMachine {
     pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
         // A change of users or roles visits all users in one step, which may take long.
         reach.auth_change.is_none().then_some(())?;
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find_slot(id)?;
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
             return None;
         };
@@ -179,7 +182,7 @@ impl KvMachine {
 impl Reach {
     /// Whether the request can store more bytes than it carries ("multiplies" them). The amount then depends on the requests that
     /// are applied before it.
-    pub fn multiplies(&self) -> bool {
+    pub(crate) fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
 
@@ -204,7 +207,7 @@ impl Reach {
             self.add(&put.key, &Bytes::new(), KeyUse::Return(1));
         }
         if put.lease != 0 {
-            self.attached.push((put.lease, put.key.clone()));
+            self.lease_attachments.push((put.lease, put.key.clone()));
         }
     }
 
@@ -224,7 +227,7 @@ impl Reach {
             Ok(limit @ 1..) if descends(range) => KeyUse::ReturnLast {
                 limit,
                 largest: 0,
-                all: 0,
+                total: 0,
             },
             Ok(limit @ 1..) => KeyUse::Return(limit),
             Ok(0) | Err(_) => KeyUse::Return(u64::MAX),
@@ -267,7 +270,7 @@ impl Reach {
 
     /// Counts the work in steps, and releases the group's lock between them. Fails as soon as a limit is exceeded.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
-        let mut initial_count = Ok(Count::default());
+        let mut initial_count = Ok(WorkCounter::default());
         with_group(&mut |group| initial_count = self.count_leases_and_auth(group))?;
         let mut count = initial_count?;
         for range in &self.ranges {
@@ -275,7 +278,9 @@ impl Reach {
             let (mut usage, mut next) = (range.usage, None::<Box<[u8]>>);
             loop {
                 let start = next.take();
-                let remaining_span = start.as_deref().map_or(span, |start| span.rest(start));
+                let remaining_span = start
+                    .as_deref()
+                    .map_or(span, |start| span.starting_at(start));
                 with_group(&mut |group| {
                     next = count.step(group, remaining_span, range.at, &mut usage);
                 })?;
@@ -289,8 +294,8 @@ impl Reach {
     }
 
     /// Counts the work on leases and auth rules, and refuses to attach a key to a full lease.
-    fn count_leases_and_auth(&self, group: &Group) -> Result<Count, Refusal> {
-        for (id, key) in &self.attached {
+    fn count_leases_and_auth(&self, group: &Group) -> Result<WorkCounter, Refusal> {
+        for (id, key) in &self.lease_attachments {
             // An expiry deletes all keys of a lease at once and cannot be refused, so the limit is enforced here.
             let is_full = |lease: &Lease| {
                 lease.keys.len() as u64 >= MAX_DELETED_KEYS
@@ -303,13 +308,13 @@ impl Reach {
             }
         }
         let mut work = Work::default();
-        if let Some(lease) = self.revoked.and_then(|id| group.leases.get(id)) {
+        if let Some(lease) = self.revoked_lease.and_then(|id| group.leases.get(id)) {
             (work.deleted, work.deleted_bytes) = (lease.keys.len() as u64, lease.key_bytes);
         }
         if let Some(change) = &self.auth_change {
             work = group.auth.work_of(change)?;
         }
-        Ok(Count {
+        Ok(WorkCounter {
             work,
             fetched_bytes: 0,
             max_visits: MAX_TXN_KEYS.max(group.keys.count()),
@@ -319,7 +324,7 @@ impl Reach {
 
 /// The running totals of one request.
 #[derive(Default)]
-struct Count {
+struct WorkCounter {
     work: Work,
     /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
@@ -327,7 +332,7 @@ struct Count {
     max_visits: u64,
 }
 
-impl Count {
+impl WorkCounter {
     /// Counts the first keys of a span, and returns the next key. Updates `usage` for the remainder of the span.
     fn step(
         &mut self,
@@ -355,12 +360,12 @@ impl Count {
                 KeyUse::ReturnLast {
                     limit,
                     largest,
-                    all,
+                    total,
                 } => {
                     // Replace the previous estimate with one that includes this key.
-                    work.read_bytes -= limit.saturating_mul(*largest).min(*all);
-                    (*largest, *all) = (bytes.max(*largest), *all + bytes);
-                    work.read_bytes += limit.saturating_mul(*largest).min(*all);
+                    work.read_bytes -= limit.saturating_mul(*largest).min(*total);
+                    (*largest, *total) = (bytes.max(*largest), *total + bytes);
+                    work.read_bytes += limit.saturating_mul(*largest).min(*total);
                 }
                 KeyUse::Fetch(visits_per_value) => {
                     work.looks += *visits_per_value;

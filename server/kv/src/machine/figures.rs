@@ -1,6 +1,5 @@
 //! The statistics ("figures") of one group, for its metrics page.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -36,7 +35,7 @@ impl KvMachine {
     /// Returns a group's statistics. Returns `None` if its state is not available, or stays locked for a second.
     #[doc(hidden)]
     pub fn figures(&self, id: GroupId) -> Option<Figures> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read_for(Duration::from_secs(1))?;
         let group = memory.up_to_date_group()?;
         Some(Figures {

@@ -58,7 +58,7 @@ impl Inner {
     /// The error is transient: a read fails, and an entry waits for a later attempt. The caller holds the memory lock of a group
     /// that is not loaded. Only loaded groups are locked here, so two builders cannot deadlock.
     pub(super) fn reserve_memory(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
-        let Some((slot, exceeds_memory)) = self.find(id).zip(self.exceeds_memory.get()) else {
+        let Some((slot, exceeds_memory)) = self.find_slot(id).zip(self.exceeds_memory.get()) else {
             return Ok(());
         };
         slot.is_building.store(true, Relaxed);

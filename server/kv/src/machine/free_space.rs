@@ -59,16 +59,16 @@ impl KvMachine {
     }
 
     /// Whether the last checkpoint failed for lack of disk space. Applied changes stay in memory meanwhile.
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_store_full(&self) -> bool {
         self.inner.store.space.is_full()
     }
 
     /// Measures the free disk space, and probes a failing disk again. Call it a few times a second. It makes system calls.
-    pub fn look_for_room(&self) {
+    pub(crate) fn refresh_disk_state(&self) {
         let space = &self.inner.store.space;
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
         space.measure(unstored as u64);
-        self.inner.store.device().check_again();
+        self.inner.store.device().probe_for_recovery();
     }
 
     /// Checks for reads that hang or fail, and returns the groups whose leadership should move to another member. Call it every
@@ -82,18 +82,18 @@ impl KvMachine {
         device.record_leaders(Instant::now(), other_leader)
     }
 
-    /// Whether the disk returns errors, or its reads take too long. [`Self::look_for_room`] detects its recovery.
+    /// Whether the disk returns errors, or its reads take too long. [`Self::refresh_disk_state`] detects its recovery.
     #[doc(hidden)]
     pub fn has_failing_disk(&self) -> bool {
         self.inner.store.device().is_failing()
     }
 
     /// Repeats `call` for as long as it fails with a transient error. It is meant for calls whose error would stop the node.
-    pub(crate) fn retry_on_shortage<T>(
+    pub(crate) fn retry_transient<T>(
         &self,
         call: impl FnMut() -> Result<T, KvError>,
     ) -> Result<T, KvError> {
-        self.inner.store.space.retry_on_shortage(call)
+        self.inner.store.space.retry_transient(call)
     }
 
     /// Waits until at least half of the reserve is free. The reserve is the disk space that ordinary log entries must leave free.
@@ -103,8 +103,8 @@ impl KvMachine {
     }
 
     /// Sleeps before a retry. Returns false if the node is stopping.
-    pub(crate) fn pause(&self) -> bool {
-        self.inner.store.space.pause()
+    pub(crate) fn sleep_before_retry(&self) -> bool {
+        self.inner.store.space.sleep_before_retry()
     }
 
     /// Makes all calls that wait for disk space fail from now on, because the node is stopping. No change is lost, because the Raft

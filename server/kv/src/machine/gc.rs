@@ -14,7 +14,7 @@ use crate::group::Group;
 use crate::store::Effort;
 
 /// When a sweep has removed this many changes from the index, it writes a checkpoint before it continues.
-const MAX_DROPPED: usize = 256 << 10;
+const MAX_OBSOLETE_CHANGES: usize = 256 << 10;
 
 impl KvMachine {
     /// Frees the disk space of all history that a group has compacted. Reads and writes go on meanwhile.
@@ -23,7 +23,7 @@ impl KvMachine {
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
         // This empty read waits for any entries that are queued until the group's index is loaded.
         self.inner.read_without_index(id, |_| ())?;
-        if let Some(slot) = self.inner.find(id) {
+        if let Some(slot) = self.inner.find_slot(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
         }
         self.inner.read_without_index(id, |_| ()) // reports any damage that was found
@@ -42,24 +42,24 @@ impl Inner {
         // The store is cleaned even after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed.
         //
         // A group's instance id changes when a snapshot replaces its state. It is `None` while the group is not open.
-        let instance = |slot: &Slot| {
+        let instance_id = |slot: &Slot| {
             slot.memory
                 .read()
                 .opened_group()
-                .map(|group| group.instance)
+                .map(|group| group.instance_id)
         };
-        let old_instance = instance(slot);
+        let old_instance_id = instance_id(slot);
         let collected = self.store.collect_garbage(id, effort);
         if !self.is_loaded(id) {
             self.store.close(id);
         }
         if let Err(error) = collected {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
-            if old_instance.is_none() {
+            if old_instance_id.is_none() {
                 return Err(error.into());
             }
             // If the instance has changed, the error belongs to files that were replaced meanwhile.
-            if instance(slot) == old_instance {
+            if instance_id(slot) == old_instance_id {
                 halt_if_damaged(id, slot, error)?;
             }
         }
@@ -76,12 +76,12 @@ impl Inner {
         loop {
             let needs_sweep =
                 |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
-            // `dropped` counts the changes that have left the index, and whose rows are still in the store.
-            let (needs_sweep, dropped) = match slot.memory.read().opened_group() {
-                Some(group) => (needs_sweep(group), group.dropped.len()),
+            // `obsolete_changes` counts the changes that have left the index, and whose rows are still in the store.
+            let (needs_sweep, obsolete_changes) = match slot.memory.read().opened_group() {
+                Some(group) => (needs_sweep(group), group.obsolete_changes.len()),
                 None => return Ok(()),
             };
-            if dropped >= MAX_DROPPED || (!needs_sweep && dropped > 0) {
+            if obsolete_changes >= MAX_OBSOLETE_CHANGES || (!needs_sweep && obsolete_changes > 0) {
                 self.checkpoint(id)?;
             }
             if !needs_sweep || self.store.space.is_stopping() {
@@ -89,7 +89,7 @@ impl Inner {
             }
             // This empty read loads the index.
             self.read_with_index(id, |_| ())?;
-            self.with_loaded(id, Group::sweep);
+            self.with_loaded_group(id, Group::sweep);
         }
     }
 }

@@ -64,7 +64,7 @@ struct HistoryView {
     /// The first revision that comes from `unstored` instead of the view.
     end: Revision,
     /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
-    instance: u64,
+    instance_id: u64,
 }
 
 impl KvMachine {
@@ -159,7 +159,7 @@ impl KvMachine {
             bytes = batch
                 .iter()
                 .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
-            if !self.hash_visible_changes(id, part, history.instance, &batch, &mut hasher)? {
+            if !self.hash_visible_changes(id, part, history.instance_id, &batch, &mut hasher)? {
                 return Ok(None);
             }
             let continues_revision = |next: &Result<Arc<Change>, _>| {
@@ -186,7 +186,7 @@ impl KvMachine {
                     .cloned()
                     .collect(),
                 end: group.first_unstored(),
-                instance: group.instance,
+                instance_id: group.instance_id,
             }))
         })?
     }
@@ -196,12 +196,13 @@ impl KvMachine {
         &self,
         id: GroupId,
         part: Part,
-        instance: u64,
+        instance_id: u64,
         changes: &[Arc<Change>],
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
         let visible = self.inner.read_with_index(id, |group| {
-            let is_same = group.instance == instance && group.state.compacted == part.compacted;
+            let is_same =
+                group.instance_id == instance_id && group.state.compacted == part.compacted;
             is_same.then(|| {
                 let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);

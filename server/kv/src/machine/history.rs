@@ -41,8 +41,11 @@ type ChangesResult = Result<Changes, CompactedAt>;
 impl KvMachine {
     /// Subscribes to notifications ("news") of the group's changes. The value is the newest revision, and may be stale after the
     /// group's state is discarded. The channel closes when the group is removed from this node.
-    pub fn news(&self, group: GroupId) -> watch::Receiver<i64> {
-        self.inner.slot(group).newest_revision.subscribe()
+    pub(crate) fn subscribe_to_revisions(&self, group: GroupId) -> watch::Receiver<i64> {
+        self.inner
+            .find_or_create_slot(group)
+            .newest_revision
+            .subscribe()
     }
 
     /// Returns the newest revision of a group.
@@ -55,7 +58,7 @@ impl KvMachine {
     /// Works like [`Self::revision`], but never waits: returns `None` while the group is being changed or loaded.
     // A slot holds one group's state in memory.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find_slot(id)?;
         Some(slot.memory.try_read()?.up_to_date_group()?.state.revision)
     }
 
@@ -69,7 +72,11 @@ impl KvMachine {
 
     /// Works like [`Self::changes_now`], for an existing watcher: one that has received all changes before `from`. That watcher
     /// also gets changes that were compacted meanwhile, as long as they are in memory.
-    pub fn rest_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
+    pub(crate) fn changes_for_existing_watcher_now(
+        &self,
+        id: GroupId,
+        from: i64,
+    ) -> Option<ChangesResult> {
         self.try_changes(id, |group| {
             for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
         })
@@ -81,7 +88,7 @@ impl KvMachine {
         id: GroupId,
         read_from_memory: impl Fn(&Group) -> Option<ChangesResult>,
     ) -> Option<ChangesResult> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read()?;
         let group = memory.up_to_date_group()?;
         self.inner.check_not_corrupt(group).ok()?;
@@ -98,15 +105,20 @@ impl KvMachine {
         self.changes_where(id, from, true, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`], for a watcher that has received all earlier changes; see [`Self::rest_now`].
-    pub fn rest(&self, id: GroupId, from: i64, max_bytes: usize) -> Result<ChangesResult, KvError> {
+    /// Works like [`Self::changes`], for a watcher that has received all earlier changes; see [`Self::changes_for_existing_watcher_now`].
+    pub(crate) fn changes_for_existing_watcher(
+        &self,
+        id: GroupId,
+        from: i64,
+        max_bytes: usize,
+    ) -> Result<ChangesResult, KvError> {
         self.changes_where(id, from, false, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`] if `is_new`, and otherwise like [`Self::rest`], but returns only the changes that `wants`
+    /// Works like [`Self::changes`] if `is_new`, and otherwise like [`Self::changes_for_existing_watcher`], but returns only the changes that `is_wanted`
     /// accepts.
     ///
-    /// `wants` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
+    /// `is_wanted` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
     /// rejected changes are not read.
     pub fn changes_where(
         &self,
@@ -114,7 +126,7 @@ impl KvMachine {
         from: i64,
         is_new: bool,
         max_bytes: usize,
-        wants: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
+        is_wanted: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
     ) -> Result<ChangesResult, KvError> {
         let read_from_memory = if is_new {
             for_new_watcher
@@ -134,7 +146,7 @@ impl KvMachine {
             Ok(mut batch) => {
                 if let Ok(Changes { changes, .. }) = &mut batch {
                     changes.retain(|change| {
-                        wants(change.revision.main, &change.kv.key, change.row().len())
+                        is_wanted(change.revision.main, &change.kv.key, change.row().len())
                     });
                 }
                 return Ok(batch);
@@ -145,22 +157,24 @@ impl KvMachine {
             changes: Vec::new(),
             next: from,
         };
-        let slot = self.inner.find(id).ok_or(KvError::BeingRestored(id))?;
+        let slot = self.inner.find_slot(id).ok_or(KvError::BeingRestored(id))?;
         // A batch has at least one whole revision, even if `max_bytes` is 0.
         let mut bytes = 0;
         while batch.next < stored.end && bytes < max_bytes.max(1) {
             // A scan is a cached list of stored changes. Each row has the start (`head`) of its change, without a long value.
             let scan = slot
                 .scans
-                .at(&stored, batch.next, &self.inner.scan_budget)?;
+                .get_or_scan(&stored, batch.next, &self.inner.scan_budget)?;
             for row in scan.rows_from(batch.next) {
                 let revision = row.revision.main;
                 if bytes >= max_bytes.max(1) && revision >= batch.next {
                     return Ok(Ok(batch));
                 }
                 batch.next = revision + 1;
-                if wants(revision, &row.key, row.bytes) {
-                    let change = stored.view.complete(row.revision, row.head.clone())?;
+                if is_wanted(revision, &row.key, row.bytes) {
+                    let change = stored
+                        .view
+                        .read_whole_change(row.revision, row.head.clone())?;
                     bytes += change.bytes();
                     batch.changes.push(change);
                 } else {
@@ -172,19 +186,23 @@ impl KvMachine {
         Ok(Ok(batch))
     }
 
-    /// Works like [`Self::before`], but never waits. The outer `None` means that the caller must use [`Self::before`] instead.
-    pub fn before_now(&self, id: GroupId, change: &Change) -> Option<Option<Arc<Change>>> {
+    /// Works like [`Self::previous_state`], but never waits. The outer `None` means that the caller must use [`Self::previous_state`] instead.
+    pub(crate) fn previous_state_now(
+        &self,
+        id: GroupId,
+        change: &Change,
+    ) -> Option<Option<Arc<Change>>> {
         if change.is_creation() {
             return Some(None);
         }
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read()?;
         let group = memory.up_to_date_group()?;
         if has_no_previous(group, change) {
             return Some(None);
         }
         let predecessor = group.previous_change(change)?;
-        // The same transaction has changed the key twice. Only `before` handles that case.
+        // The same transaction has changed the key twice. Only `previous_state` handles that case.
         if predecessor.revision.main == change.revision.main {
             return None;
         }
@@ -193,7 +211,11 @@ impl KvMachine {
 
     /// Returns the key's state before a change, for a watcher's `prev_kv`. Returns `None` if the key did not exist, or its
     /// history is compacted. As in etcd, a creation has no previous state, even if the same transaction has just deleted the key.
-    pub fn before(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
+    pub(crate) fn previous_state(
+        &self,
+        id: GroupId,
+        change: &Change,
+    ) -> Result<Option<Arc<Change>>, KvError> {
         if change.is_creation() {
             return Ok(None);
         }

@@ -20,7 +20,7 @@ use multiraft_engine::types::GroupId;
 use super::{Inner, KvMachine, Slot};
 
 /// A group is busy if it is loaded again within this time after its unloading.
-const BUSY_TIME: Duration = Duration::from_secs(1);
+const THRASHING_TIME: Duration = Duration::from_secs(1);
 /// The estimated memory that an index takes for each stored change. It predicts the size of an index before its load.
 const BYTES_PER_CHANGE: u64 = 260;
 
@@ -58,7 +58,7 @@ impl Slot {
     pub(super) fn on_load_requested(&self) {
         *self.last_used.lock() = Instant::now();
         if let Some(unloaded) = self.unloaded_at.lock().take() {
-            (self.is_busy).store(unloaded.elapsed() < BUSY_TIME, Ordering::Relaxed);
+            (self.is_thrashing).store(unloaded.elapsed() < THRASHING_TIME, Ordering::Relaxed);
         }
     }
 
@@ -68,16 +68,16 @@ impl Slot {
     }
 
     fn is_evictable(&self) -> bool {
-        self.is_unpinned() && !self.is_busy.load(Ordering::Relaxed)
+        self.is_unpinned() && !self.is_thrashing.load(Ordering::Relaxed)
     }
 }
 
 impl Inner {
     /// Pins a group's index, and marks it as used.
     pub(super) fn pin(&self, id: GroupId) -> IndexPin {
-        IndexPin(self.find(id).inspect(|slot| {
+        IndexPin(self.find_slot(id).inspect(|slot| {
             slot.pins.fetch_add(1, Ordering::SeqCst);
-            slot.touch();
+            slot.mark_index_used();
         }))
     }
 
@@ -120,7 +120,7 @@ impl Inner {
             self.try_background_work(*id, "an index stays in memory", |slot| {
                 slot.update_last_used(Instant::now());
                 // Only a group whose changes are all stored can be unloaded.
-                self.store_edits(*id, slot)?;
+                self.checkpoint_if_edited(*id, slot)?;
                 self.unload(*id, slot);
                 Ok(())
             });

@@ -56,10 +56,10 @@ fn check_settings(group: &Group) {
             Setting::Lease {
                 id,
                 ttl,
-                renewed_by,
+                renewal_index,
             } => {
                 let lease = group.leases.get(id).expect("the row's lease");
-                assert_eq!((lease.ttl, lease.renewed_by), (ttl, renewed_by));
+                assert_eq!((lease.ttl, lease.renewal_index), (ttl, renewal_index));
                 leases += 1;
             }
             Setting::Name(stored) => name = stored,
@@ -68,7 +68,7 @@ fn check_settings(group: &Group) {
             Setting::Auth(_) => {} // only the sum covers users and roles
         }
     }
-    assert_eq!((&name, &corrupt), (&group.name, &group.corrupt));
+    assert_eq!((&name, &corrupt), (&group.name, &group.corrupt_members));
     assert_eq!(leases, group.leases.iter().count());
     assert_eq!(sum, group.settings.sum());
 }

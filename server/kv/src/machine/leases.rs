@@ -4,7 +4,6 @@
 //! is a log entry with these ages, from which the next leader continues. A *tenure* is a continuous period in which this node
 //! leads the group.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use crate::command::{Request, encode_command};
 use crate::error::KvError;
 use crate::group::Group;
 use crate::lease::Lease;
-use crate::lease::checkpoint::Checkpoint;
+use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::lease::clock::Tenure;
 
 /// The time that clients get to reach a new leader. During this time, the leader adds the same amount to every lease's TTL.
@@ -28,7 +27,7 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// The time after which an expiry that has not been applied is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of expiries that one call proposes for each group. This gives the same rate as etcd.
-pub(super) const MAX_EXPIRIES: usize = 500;
+pub(super) const MAX_EXPIRIES_PER_CALL: usize = 500;
 
 /// An expiry that was proposed and may not be applied yet.
 #[derive(Debug)]
@@ -65,7 +64,7 @@ pub struct LeaseTime {
 pub(super) struct LeaseWork {
     pub group: GroupId,
     pub expired: Vec<LeaseExpiry>,
-    pub checkpoint: Option<Checkpoint>,
+    pub checkpoint: Option<LeaseCheckpoint>,
 }
 
 impl KvMachine {
@@ -76,7 +75,7 @@ impl KvMachine {
     /// Returns the remaining time of a lease, which is zero if it does not exist. Never waits: returns `None` while the group is
     /// being changed or loaded, or has not applied the entry `needed`.
     pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
-        let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
+        let slot = self.inner.find_slot(group)?;
         let memory = slot.memory.try_read()?;
         let group = memory.up_to_date_group()?;
         check_applied(group, needed).ok()?;
@@ -167,9 +166,9 @@ impl KvMachine {
     }
 
     /// Requests a new lease checkpoint. A snapshot does not include one, so the snapshot's receiver must get it through the log.
-    pub(crate) fn repeat_lease_checkpoint(&self, group: GroupId) {
-        if let Some(slot) = self.inner.find(group) {
-            slot.edit(|group| group.leases.clock.on_snapshot());
+    pub(crate) fn request_lease_checkpoint(&self, group: GroupId) {
+        if let Some(slot) = self.inner.find_slot(group) {
+            slot.with_group_mut(|group| group.leases.clock.on_snapshot());
         }
     }
 
@@ -177,28 +176,28 @@ impl KvMachine {
     /// ignored.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
-        self.inner.are_leases_paused.get_or_init(|| is_paused);
+        self.inner.lease_pause_filter.get_or_init(|| is_paused);
     }
 
     /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
     /// lease still exists after [`EXPIRY_RETRY_INTERVAL`].
     pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
         // Clients cannot renew their leases while a full disk makes this node refuse requests. Restarting all tenures keeps that
-        // time from ageing the leases. `is_stopped` means that the store's last flush has failed for lack of space.
-        if self.lacks_room() || self.is_stopped() {
+        // time from ageing the leases. `is_store_full` means that the store's last flush has failed for lack of space.
+        if self.lacks_room() || self.is_store_full() {
             leading.begin_anew();
         }
         let mut all_work = self.find_lease_work(leading);
         let is_paused = |work: &mut LeaseWork| {
             self.inner
-                .are_leases_paused
+                .lease_pause_filter
                 .get()
                 .is_some_and(|selects| selects(work.group))
         };
         for paused in all_work.extract_if(.., is_paused) {
-            // `on_term` restarts the lease clock, as a new term does, so that the paused time does not age the leases.
-            if let Some(slot) = self.inner.find(paused.group) {
-                slot.edit(|group| group.leases.clock.on_term());
+            // `restart` restarts the lease clock, as a new term does, so that the paused time does not age the leases.
+            if let Some(slot) = self.inner.find_slot(paused.group) {
+                slot.with_group_mut(|group| group.leases.clock.restart());
             }
         }
         let mut pending = self.inner.pending_expiries.lock();
@@ -214,10 +213,14 @@ impl KvMachine {
                 }
                 is_new
             };
-            let expiries = work.expired.into_iter().filter(is_new).take(MAX_EXPIRIES);
+            let expiries = work
+                .expired
+                .into_iter()
+                .filter(is_new)
+                .take(MAX_EXPIRIES_PER_CALL);
             let expiries =
                 expiries.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
-            let checkpoint = work.checkpoint.as_ref().map(Checkpoint::to_command);
+            let checkpoint = work.checkpoint.as_ref().map(LeaseCheckpoint::to_command);
             commands.extend(
                 expiries
                     .chain(checkpoint)
@@ -247,23 +250,23 @@ impl KvMachine {
 fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
     // Only the part of the tenure in the current term counts.
-    let tenure = clock.in_term(tenure);
+    let tenure = clock.limit_to_current_term(tenure);
     let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {
         expiry_margin += NEW_LEADER_GRACE;
     }
     let (mut expired, mut needs_checkpoint) = (Vec::new(), false);
     for (id, lease) in leases.iter() {
-        if clock.age(lease, tenure) >= lease.granted() + expiry_margin {
-            let Index(renewed_by) = lease.renewed_by;
+        if clock.age(lease, tenure) >= lease.ttl_duration() + expiry_margin {
+            let Index(renewed_by) = lease.renewal_index;
             expired.push(LeaseExpiry { id, renewed_by });
         }
         needs_checkpoint |= clock.needs_checkpoint(lease, tenure);
     }
     let checkpoint = needs_checkpoint.then(|| {
         let leases = leases.iter().map(|(_, lease)| lease);
-        let ages = leases.map(|lease| (lease.renewed_by, clock.age(lease, tenure)));
-        Checkpoint::new(group.state.term, ages)
+        let ages = leases.map(|lease| (lease.renewal_index, clock.age(lease, tenure)));
+        LeaseCheckpoint::new(group.state.term, ages)
     });
     (needs_checkpoint || !expired.is_empty()).then_some(LeaseWork {
         group: group.id,

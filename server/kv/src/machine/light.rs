@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::{
 
 use crate::command::{Operation, Request, decode_operation};
 use crate::group::Group;
-use crate::txn::{compares_value, holds_by_index};
+use crate::txn::{compares_value, metadata_comparison_holds};
 
 /// The maximum number of comparisons and operations in a light transaction.
 const MAX_TXN_PARTS: usize = 16;
@@ -38,7 +38,7 @@ pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
 /// Whether the newest value of a key can be read without the disk. A write to the key keeps this true.
 fn is_in_memory(group: &Group, name: &[u8]) -> bool {
     let live = group.keys.get(name).filter(|key| key.is_live());
-    live.is_none_or(|key| group.in_memory_of(Some(key), key.modified).is_some())
+    live.is_none_or(|key| group.cached_change_of(Some(key), key.modified).is_some())
 }
 
 fn is_light_put(group: &Group, put: &PutRequest) -> bool {
@@ -63,7 +63,7 @@ fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
     let succeeds = txn
         .compare
         .iter()
-        .all(|compare| holds_by_index(group, compare));
+        .all(|compare| metadata_comparison_holds(group, compare));
     let branch = if succeeds { &txn.success } else { &txn.failure };
     branch.iter().all(|RequestOp { request }| match request {
         Some(request_op::Request::RequestPut(put)) => is_light_put(group, put),

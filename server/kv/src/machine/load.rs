@@ -119,21 +119,21 @@ impl Inner {
         needs_keys: bool,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        let Some(slot) = self.find(id) else {
+        let Some(slot) = self.find_slot(id) else {
             return Ok(read(&Group::empty(id, &self.cached)));
         };
         let mut pin = None;
         loop {
             if needs_keys {
                 // Marks the index as used, which keeps it in memory for a while.
-                slot.touch();
+                slot.mark_index_used();
             }
             match &*slot.memory.read() {
                 Memory::Loaded(group) => return Ok(read(group)),
                 Memory::Idle(group) if !needs_keys => return Ok(read(group)),
                 Memory::Discarded => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
-                Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
+                Memory::Absent | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
             }
             // The pin keeps the index from being unloaded again before the read.
             pin.get_or_insert_with(|| self.pin(id));
@@ -150,19 +150,21 @@ impl Inner {
 
     /// Opens a stored group as idle, at startup. Damage is ignored here, and is reported when the group is first used.
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
-        let slot = self.slot(id);
+        let slot = self.find_or_create_slot(id);
         let mut stored = self.read_stored(id);
-        // Retries while the storage device fails. `pause` sleeps, and returns false if the node is stopping.
-        while stored.as_ref().is_err_and(StoreError::is_outage) && self.store.space.pause() {
+        // Retries while the storage device fails. `sleep_before_retry` sleeps, and returns false if the node is stopping.
+        while stored.as_ref().is_err_and(StoreError::is_device_failure)
+            && self.store.space.sleep_before_retry()
+        {
             stored = self.read_stored(id);
         }
         match stored {
             Ok(Some(group)) => {
                 // Makes the group's name and port known to request routing.
-                self.publish_name(&group);
+                self.publish_name_and_port(&group);
                 let mut memory = slot.memory.write();
                 *memory = Memory::Idle(group);
-                slot.publish(&memory);
+                slot.refresh_copies(&memory);
             }
             Err(error) if !error.is_damage() => return Err(error),
             Ok(None) | Err(_) => {} // the tree is empty or damaged
@@ -182,21 +184,21 @@ impl Inner {
         }
         let checkpoint_lock = slot.checkpoint_lock.try_lock(); // waiting would break the order of locks
         memory.transition(Memory::Loading);
-        // `publish` updates the slot's copies of this state, which are read without the lock.
-        slot.publish(&memory);
+        // `refresh_copies` updates the slot's copies of this state, which are read without the lock.
+        slot.refresh_copies(&memory);
         slot.deferred.lock().entries.get_or_insert_default();
-        if let Err(error) = self.build(id, &mut memory) {
-            slot.publish(&memory);
+        if let Err(error) = self.load_index(id, &mut memory) {
+            slot.refresh_copies(&memory);
             let mut deferred = slot.deferred.lock();
             deferred.fail(&error);
             if !deferred.is_empty() {
-                self.loads.add(id); // the deferred entries need a retry, even without another reader
+                self.load_jobs.add(id); // the deferred entries need a retry, even without another reader
             }
             return Err(error);
         }
-        slot.touch();
+        slot.mark_index_used();
         let has_applied_entries = self.apply_deferred(id, slot, &mut memory, checkpoint_lock);
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         if has_applied_entries {
             Self::notify_watchers(slot, memory);
         }
@@ -205,14 +207,14 @@ impl Inner {
 
     /// Makes a group [`Memory::Loaded`]. A group whose LSM tree has no checkpoint fails with [`KvError::BeingRestored`]: the
     /// group's data is elsewhere, so reading it as empty would be wrong.
-    pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
-        if matches!(memory, Memory::Unknown) {
+    pub(super) fn load_index(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
+        if matches!(memory, Memory::Absent) {
             if !self.store.has(id) {
                 *memory = Memory::Loaded(Group::empty(id, &self.cached));
                 return Ok(());
             }
             let group = self.read_stored(id)?.ok_or(KvError::BeingRestored(id))?;
-            self.publish_name(&group);
+            self.publish_name_and_port(&group);
             *memory = Memory::Loading(group);
         }
         if let Memory::Idle(group) | Memory::Loading(group) = memory {
@@ -238,13 +240,13 @@ impl Inner {
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
-            && !group.needs_sweep_step();
+            && !group.has_unfinished_sweep();
         let freed = is_idle.then(|| group.unload_keys());
         if is_idle {
             memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         drop((memory, checkpoint_lock));
         if freed.is_some() {
             self.store.close(id);
@@ -325,20 +327,20 @@ impl Inner {
                     group.keys.changes()
                 }
                 Memory::Loading(group) => group.keys.changes(),
-                Memory::Unknown => 0,
+                Memory::Absent => 0,
                 Memory::Idle(_) | Memory::Loaded(_) | Memory::Discarded | Memory::Damaged => {
                     return Some(memory);
                 }
             };
             memory.transition(Memory::Loading);
-            slot.publish(&memory);
+            slot.refresh_copies(&memory);
             slot.on_load_requested();
             if slot.deferred.lock().entries.is_some() {
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
             } else if changes > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(batch);
-                self.loads.add(id);
+                self.load_jobs.add(id);
                 return None;
             } else {
                 return Some(memory);
@@ -349,14 +351,14 @@ impl Inner {
     /// Loads a small group in the apply stage. Returns false after a transient error, for which the other groups must not wait.
     /// Any other error recurs when the first entry is applied.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
-        if matches!(memory, Memory::Unknown) {
+        if matches!(memory, Memory::Absent) {
             return true;
         }
         if self.exceeds_index_limit(0) {
-            self.loads.add(id); // a loader evicts other indexes, which may need checkpoints
+            self.load_jobs.add(id); // a loader evicts other indexes, which may need checkpoints
         }
         !self
-            .build(id, memory)
+            .load_index(id, memory)
             .is_err_and(|error| is_transient(&error))
     }
 
@@ -366,13 +368,13 @@ impl Inner {
         while let Err(error) = self
             .store
             .space
-            .retry_on_shortage(|| self.read_with_index(id, |_| ()))
+            .retry_transient(|| self.read_with_index(id, |_| ()))
         {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let has_deferred_entries = self
-                .find(id)
+                .find_slot(id)
                 .is_some_and(|slot| !slot.deferred.lock().is_empty());
-            if !has_deferred_entries || self.loads.is_closed() {
+            if !has_deferred_entries || self.load_jobs.is_closed() {
                 return;
             }
             thread::sleep(RETRY_PERIOD);

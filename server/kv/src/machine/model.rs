@@ -259,8 +259,8 @@ fn scaled(revision: i64, share: f64) -> i64 {
 fn evict_values(machine: &KvMachine) {
     // `settle` finishes the background work, which stores all changes.
     super::tests::settle(machine);
-    machine.inner.with_loaded(GROUP, |group| {
-        group.evict();
+    machine.inner.with_loaded_group(GROUP, |group| {
+        group.evict_values();
         group.recent.trim(0);
     });
 }

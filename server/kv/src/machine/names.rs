@@ -154,7 +154,7 @@ impl Writer<'_> {
 
     /// Whether the group's fence rejects a request. Internal maintenance, such as the expiry of a lease, is never rejected: the
     /// leader would otherwise propose it again for ever.
-    pub(super) fn is_fenced_off(&self, request: &Request, payload: &[u8]) -> bool {
+    pub(super) fn is_rejected_by_fence(&self, request: &Request, payload: &[u8]) -> bool {
         let is_maintenance = matches!(
             request,
             Request::LeaseExpire(_)

@@ -20,18 +20,18 @@ use crate::error::{KvError, Refusal};
 use crate::group::Group;
 use crate::read::ResponseBudget;
 use crate::store::View;
-use crate::txn::{clear_term, compare_key, compares_value, holds_by_index};
+use crate::txn::{clear_term, compare_key, compares_value, metadata_comparison_holds};
 
 /// The consistency level that a read-only transaction (a "consultation") needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Consultation {
+pub enum ReadConsistency {
     /// The transaction must see the newest committed state.
     Linearizable,
     /// The transaction may see a stale state: it has at least one range, and all its ranges are serializable.
     Serializable,
 }
 
-impl Consultation {
+impl ReadConsistency {
     /// Classifies a transaction. Returns `None` if it may write, or has a nested transaction, which etcd also treats as a write.
     pub fn of(txn: &TxnRequest) -> Option<Self> {
         let (mut is_serializable, mut ops) =
@@ -52,13 +52,13 @@ impl Consultation {
 }
 
 impl KvMachine {
-    /// Executes a read-only transaction (see [`Consultation::of`]) after checking the sender's permissions. The group must have
+    /// Executes a read-only transaction (see [`ReadConsistency::of`]) after checking the sender's permissions. The group must have
     /// applied the entry `needed`.
     ///
     /// Returns `None` if the group was compacted or replaced during the read; the transaction must then go through the log.
     /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. See
     /// [`Self::range_while`].
-    pub fn consult(
+    pub(crate) fn read_only_txn(
         &self,
         id: GroupId,
         needed: Index,
@@ -84,11 +84,12 @@ impl KvMachine {
                 inner: &self.inner,
                 id,
                 header: group.header(),
-                instance: group.instance,
+                instance_id: group.instance_id,
                 budget: ResponseBudget::new(MAX_RESPONSE_BYTES),
             };
             // The index alone decides the comparisons of versions, revisions and leases.
-            let metadata_matches = metadata_compares.all(|compare| holds_by_index(group, compare));
+            let metadata_matches =
+                metadata_compares.all(|compare| metadata_comparison_holds(group, compare));
             Ok::<_, KvError>((reader, metadata_matches))
         };
         // The pin keeps the index in memory between the lookups.
@@ -121,8 +122,8 @@ struct Reader<'a> {
     id: GroupId,
     /// The response header. Its revision is the one that is read.
     header: ResponseHeader,
-    /// The [`Group::instance`] at the start of the read. A different value means that the group's state was replaced.
-    instance: u64,
+    /// The [`Group::instance_id`] at the start of the read. A different value means that the group's state was replaced.
+    instance_id: u64,
     budget: ResponseBudget,
 }
 
@@ -169,8 +170,8 @@ impl Reader<'_> {
         };
         let (search, view) = self.find(&request)?;
         // The store keeps each value in the change that wrote it, under that change's revision.
-        let fetch = |revision| view.expect_change(revision);
-        Ok((search.selected).all(|kv| compare_key(compare, kv), fetch)?)
+        let fetch = |revision| view.required_change(revision);
+        Ok((search.found_keys).all(|kv| compare_key(compare, kv), fetch)?)
     }
 
     fn range(
@@ -183,14 +184,14 @@ impl Reader<'_> {
             return Err(Refusal::Compacted.into());
         }
         let (search, view) = self.find(request)?;
-        let fetch = |revision| view.expect_change(revision);
-        let selected = search.selected;
+        let fetch = |revision| view.required_change(revision);
+        let found_keys = search.found_keys;
         // A key that the filters reject adds no bytes, and takes nothing from the budget.
         let fits = |change: &_, added_bytes| {
-            (added_bytes == 0 || self.budget.take(change)) && should_continue(added_bytes)
+            (added_bytes == 0 || self.budget.try_spend(change)) && should_continue(added_bytes)
         };
-        let response = selected.build_response_while(fits, request, self.header, fetch)?;
-        if self.budget.left().is_none() {
+        let response = found_keys.build_response_while(fits, request, self.header, fetch)?;
+        if self.budget.remaining().is_none() {
             return Err(Refusal::TooLarge.into()); // the response exceeds its budget
         }
         let mut response = response.ok_or(KvError::Interrupted)?;
@@ -203,7 +204,8 @@ impl Reader<'_> {
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Abort> {
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {
-            if group.instance != self.instance || group.state.compacted > self.header.revision {
+            if group.instance_id != self.instance_id || group.state.compacted > self.header.revision
+            {
                 return Err(Abort::Outdated);
             }
             Ok(Search::at(group, self.header, request)?)

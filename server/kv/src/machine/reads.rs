@@ -20,7 +20,7 @@ use crate::backup::slice::{Cut, Streams, Version};
 use crate::change::Change;
 use crate::error::{KvError, Refusal, StoreError};
 use crate::group::Group;
-use crate::read::{Part, Selected};
+use crate::read::{FoundKeys, Part};
 use crate::snapshot::GroupView;
 use crate::store::View;
 
@@ -37,10 +37,10 @@ const MAX_CACHED_VALUES: usize = 16;
 /// A range read in progress.
 pub(super) struct Search {
     /// The keys found so far.
-    pub selected: Selected,
+    pub found_keys: FoundKeys,
     header: ResponseHeader,
-    /// The [`Group::instance`] that is read. It changes if a snapshot replaces the group's state.
-    instance: u64,
+    /// The [`Group::instance_id`] that is read. It changes if a snapshot replaces the group's state.
+    instance_id: u64,
 }
 
 impl Search {
@@ -51,9 +51,9 @@ impl Search {
         request: &RangeRequest,
     ) -> Result<Self, Refusal> {
         Ok(Self {
-            selected: Selected::begin(group, request, header.revision)?,
+            found_keys: FoundKeys::begin(group, request, header.revision)?,
             header,
-            instance: group.instance,
+            instance_id: group.instance_id,
         })
     }
 
@@ -75,7 +75,7 @@ impl Search {
 
     /// Whether the search can continue: the group was neither replaced, nor compacted beyond the revision that is read.
     fn is_valid_for(&self, group: &Group) -> bool {
-        self.instance == group.instance && self.selected.is_revision_readable(group)
+        self.instance_id == group.instance_id && self.found_keys.is_revision_readable(group)
     }
 }
 
@@ -116,8 +116,8 @@ impl KvMachine {
     ) -> Result<RangeResponse, KvError> {
         // The list of found keys takes memory too, so an oversized range must be cancelled before all its keys are found.
         let mut reported_bytes = 0;
-        let on_step = |selected: &Selected| {
-            let unreported_bytes = selected
+        let on_step = |found_keys: &FoundKeys| {
+            let unreported_bytes = found_keys
                 .min_bytes_so_far(request)
                 .saturating_sub(reported_bytes);
             if unreported_bytes < REPORT_STEP_BYTES {
@@ -133,17 +133,17 @@ impl KvMachine {
             Search::begin(group, needed, credentials, request)
         })?;
         let Search {
-            selected,
+            found_keys,
             header,
-            instance,
+            instance_id,
         } = search;
-        let unreported_bytes = selected.min_bytes(request).saturating_sub(reported_bytes);
+        let unreported_bytes = found_keys.min_bytes(request).saturating_sub(reported_bytes);
         reported_bytes += unreported_bytes;
         if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);
         }
         let mut fetched = Vec::new();
-        let response = selected.build_response_while(
+        let response = found_keys.build_response_while(
             |_, added_bytes| {
                 let already_reported = added_bytes.min(reported_bytes);
                 reported_bytes -= already_reported;
@@ -152,14 +152,14 @@ impl KvMachine {
             request,
             header,
             |revision| {
-                let change = view.expect_change(revision)?;
+                let change = view.required_change(revision)?;
                 if fetched.len() <= MAX_CACHED_VALUES {
                     fetched.push(Arc::clone(&change));
                 }
                 Ok(change)
             },
         )?;
-        self.cache(id, instance, &fetched);
+        self.cache(id, instance_id, &fetched);
         response.ok_or(KvError::Interrupted)
     }
 
@@ -174,14 +174,14 @@ impl KvMachine {
         bytes: usize,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Part, KvError> {
-        let (selected, view) = self.inner.read_with_index(id, |group| {
+        let (found_keys, view) = self.inner.read_with_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            let mut selected = Search::begin(group, needed, credentials, request)?.selected;
-            selected.advance(group, request, STEP_KEYS);
-            Ok::<_, KvError>((selected, self.inner.store.view(id)?))
+            let mut found_keys = Search::begin(group, needed, credentials, request)?.found_keys;
+            found_keys.advance(group, request, STEP_KEYS);
+            Ok::<_, KvError>((found_keys, self.inner.store.view(id)?))
         })??;
-        let part = selected.part(request, bytes, should_continue, |revision| {
-            view.expect_change(revision)
+        let part = found_keys.part(request, bytes, should_continue, |revision| {
+            view.required_change(revision)
         })?;
         part.ok_or(KvError::Interrupted)
     }
@@ -194,18 +194,18 @@ impl KvMachine {
         credentials: &Credentials,
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
-        let slot = self.inner.find(id)?;
+        let slot = self.inner.find_slot(id)?;
         // Mark the index as recently used, which delays its eviction.
-        slot.touch();
+        slot.mark_index_used();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
                 let checked = self.inner.check_not_corrupt(group);
                 let started =
                     checked.and_then(|()| Search::begin(group, needed, credentials, request));
                 started.map(|mut search| {
-                    let selected = &mut search.selected;
-                    let is_done = selected.advance(group, request, MAX_NONBLOCKING_KEYS);
-                    (is_done && selected.is_in_memory()).then_some(search)
+                    let found_keys = &mut search.found_keys;
+                    let is_done = found_keys.advance(group, request, MAX_NONBLOCKING_KEYS);
+                    (is_done && found_keys.is_in_memory()).then_some(search)
                 })
             }
             _ => return None,
@@ -213,10 +213,10 @@ impl KvMachine {
         match search {
             Ok(search) => {
                 let Search {
-                    selected, header, ..
+                    found_keys, header, ..
                 } = search?;
                 let response =
-                    selected.build_response(request, header, |_| unreachable!("all is here"));
+                    found_keys.build_response(request, header, |_| unreachable!("all is here"));
                 Some(response.map_err(KvError::from))
             }
             Err(error) => Some(Err(error)),
@@ -225,8 +225,8 @@ impl KvMachine {
 
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. A client
     /// that waits for a lock checks the holder's key with it. Never waits: returns `None` while the group is being changed.
-    pub fn key_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone);
+    pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
+        let slot = self.inner.find_slot(id);
         let Some(slot) = slot else {
             return Some((0, 0));
         };
@@ -240,16 +240,16 @@ impl KvMachine {
     }
 
     /// Caches the values that a small read has fetched from the store. Large reads are not cached, so that a scan does not evict
-    /// frequently read keys. `instance` identifies the group's memory at the time of the read.
-    fn cache(&self, id: GroupId, instance: u64, fetched: &[Arc<Change>]) {
+    /// frequently read keys. `instance_id` identifies the group's memory at the time of the read.
+    fn cache(&self, id: GroupId, instance_id: u64, fetched: &[Arc<Change>]) {
         if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
         }
         let bytes = fetched.iter().map(|change| change.bytes()).sum();
         // The cache's size limit grows with the recent misses.
         (self.inner.scheduler.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
-        self.inner.with_loaded(id, |group| {
-            if group.instance == instance {
+        self.inner.with_loaded_group(id, |group| {
+            if group.instance_id == instance_id {
                 for change in fetched {
                     group.cache(change);
                 }
@@ -266,7 +266,7 @@ impl KvMachine {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
         // The `false` here and below means that the view does not need the index of keys.
-        self.inner.take_view(group, false, view)?
+        self.inner.capture_state(group, false, view)?
     }
 
     /// Prepares a backup of a group as an etcd database. The group must have applied the entry `needed`. Reads the whole state,
@@ -278,7 +278,7 @@ impl KvMachine {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Backup, KvError> {
         let store = &self.inner.store;
-        let view = self.inner.take_view(group, false, |group| {
+        let view = self.inner.capture_state(group, false, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
         })??;
@@ -292,7 +292,7 @@ impl KvMachine {
     /// revisions after `after` (a slice), or a full copy too. An idle group stays unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
-        self.inner.take_view(id, false, |group| {
+        self.inner.capture_state(id, false, |group| {
             self.inner.check_not_corrupt(group)?;
             Ok(Cut::new(group, &self.inner.store, after, streams)?)
         })?
@@ -308,7 +308,7 @@ impl KvMachine {
         if cut.digest.is_some() {
             return Ok(cut);
         }
-        self.inner.take_view(id, true, |group| {
+        self.inner.capture_state(id, true, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)
@@ -320,7 +320,11 @@ impl KvMachine {
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
         Some(Version::of(
-            self.inner.find(id)?.memory.try_read()?.up_to_date_group()?,
+            self.inner
+                .find_slot(id)?
+                .memory
+                .try_read()?
+                .up_to_date_group()?,
         ))
     }
 
@@ -341,7 +345,7 @@ impl KvMachine {
     }
 
     /// Returns each group's id, its size in bytes, and whether etcd's CORRUPT alarm is raised for this replica. Never waits.
-    pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
+    pub(crate) fn sizes_and_alarms(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots
             .iter()
@@ -373,7 +377,7 @@ impl Inner {
         &self,
         id: GroupId,
         request: &RangeRequest,
-        mut on_step: impl FnMut(&Selected) -> Result<(), E>,
+        mut on_step: impl FnMut(&FoundKeys) -> Result<(), E>,
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
         let _pin = self.pin(id);
@@ -384,7 +388,7 @@ impl Inner {
                     .take()
                     .filter(|previous: &Search| previous.is_valid_for(group));
                 let mut search = previous.map_or_else(|| begin(group), Ok)?;
-                let is_done = search.selected.advance(group, request, STEP_KEYS);
+                let is_done = search.found_keys.advance(group, request, STEP_KEYS);
                 // The view is taken under the group's lock, so it has every change that the index has just listed.
                 let view = is_done.then(|| self.store.view(id)).transpose();
                 let view = view.map_err(KvError::from)?;
@@ -393,7 +397,7 @@ impl Inner {
             match step?? {
                 (done, Some(view)) => return Ok((done, view)),
                 (unfinished, None) => {
-                    on_step(&unfinished.selected)?;
+                    on_step(&unfinished.found_keys)?;
                     search = Some(unfinished);
                 }
             }

@@ -18,7 +18,7 @@ use super::load::Deferred;
 use super::{Inner, KvMachine, Memory, Slot};
 use crate::error::{KvError, StoreError};
 use crate::rows::Summary;
-use crate::snapshot::{Reader, check_position, is_newer};
+use crate::snapshot::{Reader, check_position, is_from_newer_version};
 
 impl KvMachine {
     /// Deletes all state of a group. The deletion is durable on return. The caller must not apply entries to the group meanwhile.
@@ -46,8 +46,8 @@ impl KvMachine {
         let inner = &self.inner;
         let _guard = inner.replace_locks.lock_group(group);
         let mut reader = Reader::open(from).map_err(|error| {
-            // `is_newer` means that a later release has written the snapshot.
-            if is_newer(&error) {
+            // `is_from_newer_version` means that a later release has written the snapshot.
+            if is_from_newer_version(&error) {
                 RestoreError::Group(GroupError::NewerVersion(error.to_string()))
             } else {
                 RestoreError::Snapshot(error)
@@ -66,8 +66,8 @@ impl KvMachine {
             }
             Ok(batch.put_summary(summary)?)
         });
-        // `Unknown` means that nothing is in memory. Unlike `Discarded`, it allows the group to be loaded.
-        *slot.memory.write() = Memory::Unknown;
+        // `Absent` means that nothing is in memory. Unlike `Discarded`, it allows the group to be loaded.
+        *slot.memory.write() = Memory::Absent;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
             Failure::Store(error) => local_error(inner.store.device().classify_error(group, error)),
@@ -77,7 +77,7 @@ impl KvMachine {
         inner.evict_indexes(summary.changes);
         // Loading verifies the stored rows against the snapshot's checksum. Loading here also keeps the next entry from waiting for
         // it later.
-        (inner.store.space.retry_on_shortage(|| self.load(group))).map_err(local_error)
+        (inner.store.space.retry_transient(|| self.load(group))).map_err(local_error)
     }
 }
 
@@ -96,14 +96,14 @@ impl From<StoreError> for Failure {
 impl Inner {
     /// Discards a group's memory, after waiting for any checkpoint in progress.
     fn discard(&self, group: GroupId) -> Arc<Slot> {
-        let slot = self.slot(group);
+        let slot = self.find_or_create_slot(group);
         let discarded = {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
             let mut memory = slot.memory.write();
             let discarded = std::mem::replace(&mut *memory, Memory::Discarded);
             // This drops the entries that waited for the group to load, and updates the slot's copies of its state.
             *slot.deferred.lock() = Deferred::default();
-            slot.publish(&memory);
+            slot.refresh_copies(&memory);
             discarded
         };
         self.names.mark_removed(group);

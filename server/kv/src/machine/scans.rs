@@ -30,8 +30,8 @@ pub(super) struct StoredHistory {
     /// The first revision that was not yet stored when the view was taken.
     pub end: i64,
     id: GroupId,
-    /// The [`Group::instance`] that is read, which changes if a snapshot replaces the group.
-    instance: u64,
+    /// The [`Group::instance_id`] that is read, which changes if a snapshot replaces the group.
+    instance_id: u64,
     /// The revision up to which the history is compacted.
     compacted: i64,
 }
@@ -50,7 +50,7 @@ pub(super) struct Row {
 pub(super) struct Scan {
     pub revisions: Range<i64>,
     rows: Vec<Row>,
-    instance: u64,
+    instance_id: u64,
     bytes: usize,
     /// The memory of the scans of all groups, from which `bytes` is subtracted on drop.
     all_bytes: Arc<AtomicUsize>,
@@ -72,7 +72,7 @@ impl StoredHistory {
             view,
             end: group.first_unstored().main,
             id: group.id,
-            instance: group.instance,
+            instance_id: group.instance_id,
             compacted: group.state.compacted,
         }
     }
@@ -108,7 +108,7 @@ impl StoredHistory {
         Ok(Scan {
             revisions: from..end,
             rows,
-            instance: self.instance,
+            instance_id: self.instance_id,
             bytes,
             all_bytes: Arc::clone(&budget.bytes),
         })
@@ -148,7 +148,7 @@ impl ScanBudget {
 
 impl Scans {
     /// Returns a cached or new scan that includes the revision `from`, and ends at or before `stored.end`.
-    pub fn at(
+    pub fn get_or_scan(
         &self,
         stored: &StoredHistory,
         from: i64,
@@ -157,7 +157,7 @@ impl Scans {
         let mut scans = self.0.lock();
         // A scan is not reused at the compacted revision itself, because the compaction may still be removing its rows.
         let is_reusable = |scan: &&Arc<Scan>| {
-            scan.instance == stored.instance
+            scan.instance_id == stored.instance_id
                 && from > stored.compacted
                 && scan.revisions.contains(&from)
                 && scan.revisions.end <= stored.end
@@ -173,7 +173,7 @@ impl Scans {
     }
 
     /// Drops the older half of the scans, unless a scan is in progress. The scheduler calls it periodically to free memory.
-    pub fn age(&self) {
+    pub fn drop_older_half(&self) {
         if let Some(mut scans) = self.0.try_lock() {
             let kept = scans.len() / 2;
             let old = scans.len() - kept;

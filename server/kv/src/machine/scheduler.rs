@@ -1,6 +1,6 @@
 //! The scheduler: a thread that decides which groups need background work, and queues them for two pools. It does no I/O itself.
 //!
-//! The `flushes` pool writes checkpoints. A checkpoint copies a group's in-memory changes ("edits") to the on-disk store. Until
+//! The `checkpoint_jobs` pool writes checkpoints. A checkpoint copies a group's in-memory changes ("edits") to the on-disk store. Until
 //! then, these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit, or
 //! is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
 //!
@@ -35,7 +35,7 @@ const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The idle time that applies instead of [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 /// How often the data that is cached for watchers is aged. A key's previous value stays in memory for one to two of these periods.
-const AGING_PERIOD: Duration = Duration::from_secs(3);
+const RELEASE_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of eviction steps in one round.
@@ -44,7 +44,7 @@ const EVICTION_STEPS: usize = 256;
 /// The queues of the two pools, and the state that the scheduler keeps between its rounds.
 #[derive(Default)]
 pub(super) struct Scheduler {
-    pub flushes: Jobs,
+    pub checkpoint_jobs: Jobs,
     pub gc_jobs: Jobs,
     /// Whether an early round was requested.
     is_woken: AtomicBool,
@@ -79,7 +79,7 @@ impl Scheduler {
     }
 
     pub fn close(&self) {
-        self.flushes.close();
+        self.checkpoint_jobs.close();
         self.gc_jobs.close();
         self.wake();
     }
@@ -96,11 +96,11 @@ impl Scheduler {
     fn wait(&self) -> bool {
         thread::sleep(MIN_PERIOD);
         let mut sleep = self.sleep.lock();
-        if !self.is_woken.load(Ordering::Relaxed) && !self.flushes.is_closed() {
+        if !self.is_woken.load(Ordering::Relaxed) && !self.checkpoint_jobs.is_closed() {
             self.wakeup.wait_for(&mut sleep, PERIOD);
         }
         self.is_woken.store(false, Ordering::Relaxed);
-        !self.flushes.is_closed()
+        !self.checkpoint_jobs.is_closed()
     }
 }
 
@@ -109,11 +109,11 @@ type Slots = [(GroupId, Arc<Slot>)];
 impl Inner {
     /// The main loop of the scheduler's thread.
     pub(super) fn run_scheduler(&self) {
-        let (mut last_full_round, mut last_aging) = (Instant::now(), Instant::now());
+        let (mut last_full_round, mut last_release) = (Instant::now(), Instant::now());
         while self.scheduler.wait() {
             let (slots, now) = (self.all_slots(), Instant::now());
-            self.flush_largest(&slots);
-            self.evict();
+            self.queue_largest_checkpoints(&slots);
+            self.evict_values();
             if now >= last_full_round + PERIOD {
                 last_full_round = now;
                 let missed = &self.scheduler.missed_bytes;
@@ -122,13 +122,13 @@ impl Inner {
                 self.unload_idle(&slots, now);
                 self.schedule_maintenance(&slots, now);
             }
-            if now >= last_aging + AGING_PERIOD {
-                last_aging = now;
+            if now >= last_release + RELEASE_PERIOD {
+                last_release = now;
                 for (_, slot) in &slots {
                     // Free the older part of the history reads and previous values that are cached for watchers.
-                    slot.scans.age();
-                    if try_check(slot, |group| group.recent.needs_aging()) {
-                        slot.edit(|group| group.recent.age());
+                    slot.scans.drop_older_half();
+                    if try_test_group(slot, |group| group.recent.has_previous_values_to_free()) {
+                        slot.with_group_mut(|group| group.recent.release_previous_values());
                     }
                 }
             }
@@ -136,7 +136,7 @@ impl Inner {
     }
 
     /// Queues checkpoints until the unstored bytes are below their threshold. The largest groups go first, as they free the most.
-    fn flush_largest(&self, slots: &Slots) {
+    fn queue_largest_checkpoints(&self, slots: &Slots) {
         let bytes =
             |(id, slot): &(GroupId, Arc<Slot>)| (slot.unstored_bytes.load(Ordering::Relaxed), *id);
         let mut written: Vec<_> = slots
@@ -156,7 +156,7 @@ impl Inner {
                 break;
             }
             total -= bytes;
-            self.scheduler.flushes.add_unless_running(id);
+            self.scheduler.checkpoint_jobs.add_unless_running(id);
         }
     }
 
@@ -188,7 +188,7 @@ impl Inner {
         let to_unload: Vec<_> = loaded.into_iter().take_while(should_unload).collect();
         *self.scheduler.unload_before.lock() = to_unload.last().map(|(last_used, ..)| *last_used);
         for (_, id, _) in to_unload {
-            self.scheduler.flushes.add_unless_running(id);
+            self.scheduler.checkpoint_jobs.add_unless_running(id);
         }
     }
 
@@ -202,13 +202,13 @@ impl Inner {
             if now < *slot.paused_until.lock() {
                 continue;
             }
-            if try_check(slot, |group| group.unstored.is_urgent()) {
-                self.scheduler.flushes.add_first_unless_running(*id);
+            if try_test_group(slot, |group| group.unstored.is_urgent()) {
+                self.scheduler.checkpoint_jobs.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
-            // `dropped` holds the swept changes whose rows the store has not deleted yet.
-            if try_check(slot, |group| {
-                group.needs_sweep_step() || !group.dropped.is_empty()
+            // `obsolete_changes` holds the swept changes whose rows the store has not deleted yet.
+            if try_test_group(slot, |group| {
+                group.has_unfinished_sweep() || !group.obsolete_changes.is_empty()
             }) || self.store.needs_gc(*id, is_loaded)
             {
                 self.scheduler.gc_jobs.add_unless_running(*id);
@@ -217,9 +217,9 @@ impl Inner {
     }
 
     /// A job of the flush pool: writes a group's checkpoint, and unloads the group if it is idle.
-    pub(super) fn flush_job(&self, id: GroupId) {
+    pub(super) fn checkpoint_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
-            self.store_edits(id, slot)?;
+            self.checkpoint_if_edited(id, slot)?;
             let cutoff = *self.scheduler.unload_before.lock();
             if cutoff.is_some_and(|cutoff| *slot.last_used.lock() <= cutoff) {
                 self.unload(id, slot);
@@ -229,8 +229,8 @@ impl Inner {
     }
 
     /// Writes a checkpoint if the group has edits that must be stored before it is unloaded.
-    pub(super) fn store_edits(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
-        if slot.edit(|group| group.unstored.has_edits()) == Some(true) {
+    pub(super) fn checkpoint_if_edited(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
+        if slot.with_group_mut(|group| group.unstored.has_edits()) == Some(true) {
             self.checkpoint(id)?;
         }
         Ok(())
@@ -251,7 +251,7 @@ impl Inner {
         failure: &str,
         work: impl FnOnce(&Slot) -> Result<(), KvError>,
     ) {
-        let Some(slot) = self.find(id) else {
+        let Some(slot) = self.find_slot(id) else {
             return;
         };
         if Instant::now() < *slot.paused_until.lock() {
@@ -274,7 +274,7 @@ impl Inner {
     }
 
     /// Evicts cached values in short steps until they are within their limit. The groups take turns.
-    pub(super) fn evict(&self) {
+    pub(super) fn evict_values(&self) {
         let mut eviction_cursor = self.scheduler.eviction_cursor.lock();
         for _ in 0..EVICTION_STEPS {
             if self.cached.bytes() <= self.value_limit() {
@@ -286,13 +286,16 @@ impl Inner {
                 Bound::Unbounded,
             );
             let mut next = slots.range(after).chain(slots.iter());
-            let next = next.find(|(_, slot)| slot.has_values.load(Ordering::Relaxed));
+            let next = next.find(|(_, slot)| slot.has_cached_values.load(Ordering::Relaxed));
             let Some(id) = next.map(|(&id, _)| id) else {
                 break;
             };
             drop(slots);
-            // The cursor advances only when `Group::evict` has finished a pass over the group's keys, which may take several steps.
-            if self.with_loaded(id, Group::evict).unwrap_or(true) {
+            // The cursor advances only when `Group::evict_values` has finished a pass over the group's keys, which may take several steps.
+            if self
+                .with_loaded_group(id, Group::evict_values)
+                .unwrap_or(true)
+            {
                 *eviction_cursor = Some(id);
             }
         }
@@ -300,7 +303,7 @@ impl Inner {
 }
 
 /// Evaluates a predicate on a group. Returns false if the group is being loaded or stays locked. The next round tries again.
-fn try_check(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
+fn try_test_group(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)
     } else {

@@ -11,11 +11,12 @@ use multiraft_engine::types::GroupId;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Inner, KvMachine};
-use crate::store::PIECE_BYTES;
+use crate::store::SCRUB_READ_BYTES;
 
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The pause after each read, which limits the rate. A read has at most [`PIECE_BYTES`], and a smaller one gets the same pause.
-const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
+/// The pause after each read, which limits the rate. A read has at most [`SCRUB_READ_BYTES`], and a smaller one gets the same pause.
+const PAUSE: Duration =
+    Duration::from_micros(1_000_000 * SCRUB_READ_BYTES as u64 / BYTES_PER_SECOND);
 /// The delay before the first pass, so that scrubbing does not compete with the node's startup for the disk.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 

@@ -19,7 +19,7 @@ use crate::group::Group;
 /// How much of a group's state is in memory.
 pub(super) enum Memory {
     /// Nothing is in memory: the group is new, or the store has no usable checkpoint of it.
-    Unknown,
+    Absent,
     /// Everything but the index of keys is in memory. Entries that need no keys can be applied.
     Idle(Box<Group>),
     /// The index is being loaded. Committed entries may be deferred until it is ready, so the state must not be read.
@@ -37,7 +37,7 @@ impl Memory {
     pub fn up_to_date_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Loading(_) | Self::Discarded | Self::Damaged => None,
+            Self::Absent | Self::Loading(_) | Self::Discarded | Self::Damaged => None,
         }
     }
 
@@ -45,20 +45,20 @@ impl Memory {
     pub fn opened_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Discarded | Self::Damaged => None,
+            Self::Absent | Self::Discarded | Self::Damaged => None,
         }
     }
 
     pub fn opened_group_mut(&mut self) -> Option<&mut Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
-            Self::Unknown | Self::Discarded | Self::Damaged => None,
+            Self::Absent | Self::Discarded | Self::Damaged => None,
         }
     }
 
     /// Moves the group to another variant, if there is a group.
     pub fn transition(&mut self, variant: fn(Box<Group>) -> Self) {
-        *self = match std::mem::replace(self, Self::Unknown) {
+        *self = match std::mem::replace(self, Self::Absent) {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => variant(group),
             other => other,
         };
@@ -87,7 +87,7 @@ pub(super) struct Slot {
     /// When the index was unloaded. The next load clears this.
     pub unloaded_at: Mutex<Option<Instant>>,
     /// Whether the index was needed again just after it was last unloaded. It is then not evicted to make room for another.
-    pub is_busy: AtomicBool,
+    pub is_thrashing: AtomicBool,
     /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
     /// The bytes that count towards the group's quota.
@@ -105,7 +105,7 @@ pub(super) struct Slot {
     /// Whether `resident_bytes` measures an index that is still being built.
     pub is_building: AtomicBool,
     /// Whether the group has cached values that can be evicted.
-    pub has_values: AtomicBool,
+    pub has_cached_values: AtomicBool,
     /// Whether authentication is known to be disabled.
     pub is_auth_disabled: AtomicBool,
     /// The key that signs the group's tokens, if authentication is enabled.
@@ -113,7 +113,7 @@ pub(super) struct Slot {
     /// Whether this member has the CORRUPT alarm.
     pub is_corrupt: AtomicBool,
     /// Whether the state has changed since the last consistency check, which compares it with the other members' states.
-    pub is_uncompared: AtomicBool,
+    pub needs_comparison: AtomicBool,
     /// Whether the state has had no consistency check since it was read from the store or a snapshot.
     pub is_unverified: AtomicBool,
     /// Whether any member has the CORRUPT alarm.
@@ -129,7 +129,7 @@ pub(super) struct Slot {
 impl Slot {
     pub fn new(member: u64, all_unstored_bytes: Arc<AtomicUsize>) -> Self {
         Self {
-            memory: RwLock::new(Memory::Unknown),
+            memory: RwLock::new(Memory::Absent),
             deferred: Mutex::default(),
             checkpoint_lock: Mutex::default(),
             newest_revision: watch::Sender::new(0),
@@ -139,7 +139,7 @@ impl Slot {
             last_used: Mutex::new(Instant::now()),
             pins: AtomicUsize::new(0),
             unloaded_at: Mutex::default(),
-            is_busy: AtomicBool::new(false),
+            is_thrashing: AtomicBool::new(false),
             paused_until: Mutex::new(Instant::now()),
             bytes: AtomicU64::new(0),
             keys: AtomicU64::new(0),
@@ -148,11 +148,11 @@ impl Slot {
             resident_bytes: AtomicU64::new(0),
             loaded_bytes: AtomicU64::new(0),
             is_building: AtomicBool::new(false),
-            has_values: AtomicBool::new(false),
+            has_cached_values: AtomicBool::new(false),
             is_auth_disabled: AtomicBool::new(false),
             token_key: Mutex::default(),
             is_corrupt: AtomicBool::new(false),
-            is_uncompared: AtomicBool::new(false),
+            needs_comparison: AtomicBool::new(false),
             is_unverified: AtomicBool::new(false),
             has_alarm: AtomicBool::new(false),
             has_client_alarm: AtomicBool::new(false),
@@ -162,13 +162,13 @@ impl Slot {
     }
 
     /// Marks the index as used, which keeps it in memory for a while.
-    pub fn touch(&self) {
+    pub fn mark_index_used(&self) {
         if !self.is_used.load(Ordering::SeqCst) {
             self.is_used.store(true, Ordering::SeqCst);
         }
     }
 
-    /// Sets the time of the last use to `now` if [`Self::touch`] was called since the previous call. Returns that time.
+    /// Sets the time of the last use to `now` if [`Self::mark_index_used`] was called since the previous call. Returns that time.
     pub fn update_last_used(&self, now: Instant) -> Instant {
         let mut last_used = self.last_used.lock();
         if self.is_used.swap(false, Ordering::SeqCst) {
@@ -178,22 +178,22 @@ impl Slot {
     }
 
     /// Updates the fields that are copies from `memory`. The caller holds the write lock.
-    pub fn publish(&self, memory: &Memory) {
+    pub fn refresh_copies(&self, memory: &Memory) {
         let group = memory.opened_group();
         let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
         let set = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
             flag.store(group.is_some_and(predicate), Ordering::Relaxed);
         };
         set(&self.is_unverified, &Group::is_unverified);
-        set(&self.is_uncompared, &Group::is_uncompared);
-        set(&self.has_values, &Group::has_values);
-        set(&self.has_alarm, &|group| !group.corrupt.is_empty());
+        set(&self.needs_comparison, &Group::needs_comparison);
+        set(&self.has_cached_values, &Group::has_cached_values);
+        set(&self.has_alarm, &|group| !group.corrupt_members.is_empty());
         set(&self.has_client_alarm, &|group| {
             let mut alarms = group.options.alarms.iter();
             alarms.any(|alarm| alarm.alarm() != AlarmType::None)
         });
         set(&self.is_corrupt, &|group| {
-            group.corrupt.contains(&self.member)
+            group.corrupt_members.contains(&self.member)
         });
         // A loading group does not count, because a deferred entry may enable authentication.
         let is_auth_disabled = memory
@@ -212,7 +212,7 @@ impl Slot {
             group.keys.memory_bytes() + group.recent.stored_bytes()
         });
         self.index_bytes.store(index, Ordering::Relaxed);
-        self.publish_footprint(memory);
+        self.refresh_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let old_unstored = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
         // If the amount has fallen, the wrapping difference makes this addition a subtraction.
@@ -220,7 +220,7 @@ impl Slot {
     }
 
     /// Updates `resident_bytes` and `loaded_bytes`.
-    fn publish_footprint(&self, memory: &Memory) {
+    fn refresh_footprint(&self, memory: &Memory) {
         let leases = memory
             .opened_group()
             .map_or(0, |group| group.leases.memory_bytes());
@@ -233,7 +233,7 @@ impl Slot {
                 leases,
                 leases.max(self.loaded_bytes.load(Ordering::Relaxed)),
             ),
-            Memory::Unknown | Memory::Discarded | Memory::Damaged => (0, 0),
+            Memory::Absent | Memory::Discarded | Memory::Damaged => (0, 0),
         };
         self.is_building.store(false, Ordering::Relaxed);
         self.resident_bytes.store(resident, Ordering::Relaxed);
@@ -241,10 +241,10 @@ impl Slot {
     }
 
     /// Runs `work` under the write lock, to change caches or bookkeeping. It must not change the group's replicated state.
-    pub fn edit<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
+    pub fn with_group_mut<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
         let result = memory.opened_group_mut().map(work);
-        self.publish(&memory);
+        self.refresh_copies(&memory);
         result
     }
 }

@@ -174,7 +174,7 @@ pub(super) fn open(dir: &Path) -> Arc<KvMachine> {
 
 /// Sweeps the group, and stores all that is new.
 pub(super) fn settle(machine: &KvMachine) {
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let effort = machine.inner.store.effort();
     machine.inner.collect_garbage(GROUP, &slot, effort).unwrap();
     machine.flush().unwrap();

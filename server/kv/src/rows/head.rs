@@ -39,7 +39,7 @@ impl Head {
             None => (row.len(), row.clone()),
         };
         let (previous, kv) = decode_change(&encoded_change)?;
-        let checksum = if is_head(row) {
+        let checksum = if has_separate_value(row) {
             u32_at(&kv.value, 0)
         } else {
             Some(checksum(row))
@@ -71,7 +71,7 @@ pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
 }
 
 /// Whether this row of the `revisions` table is a head, as opposed to a whole change.
-pub(crate) fn is_head(row: &[u8]) -> bool {
+pub(crate) fn has_separate_value(row: &[u8]) -> bool {
     row.first() == Some(&KIND_HEAD)
 }
 
@@ -88,8 +88,8 @@ pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
 
 /// Returns the size of the whole change, as stored in its head. Returns `None` if the row is not a head.
 fn whole_change_bytes(row: &[u8]) -> Option<usize> {
-    let is_head = is_head(row);
-    is_head.then(|| usize::try_from(u32_at(row, 1)?).ok())?
+    let has_separate_value = has_separate_value(row);
+    has_separate_value.then(|| usize::try_from(u32_at(row, 1)?).ok())?
 }
 
 #[cfg(test)]
@@ -116,7 +116,7 @@ mod tests {
             let (previous, kv) = change(value_bytes, 2);
             let whole = encode_change(previous, &kv);
             let (head, value) = split_change(&whole).unwrap();
-            assert!(is_head(&head) && head.len() < 64 && value == kv.value);
+            assert!(has_separate_value(&head) && head.len() < 64 && value == kv.value);
             let decoded = Head::decode(&head).unwrap();
             assert_eq!((decoded.previous, decoded.bytes), (previous, whole.len()));
             assert_eq!(decoded.checksum, Some(checksum(&whole)));
@@ -130,7 +130,7 @@ mod tests {
         let (previous, kv) = change(100, 2);
         let whole = encode_change(previous, &kv);
         assert_eq!(split_change(&whole), None);
-        assert!(!is_head(&whole));
+        assert!(!has_separate_value(&whole));
         let decoded = Head::decode(&whole).unwrap();
         assert_eq!((decoded.kv, decoded.bytes), (kv, whole.len()));
     }

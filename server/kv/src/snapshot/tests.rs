@@ -157,7 +157,7 @@ fn lease_row(id: i64) -> StoredRow {
     let lease = Setting::Lease {
         id,
         ttl: 60,
-        renewed_by: Index(8),
+        renewal_index: Index(8),
     };
     (KIND_SETTING, Setting::lease_key(id), lease.encode())
 }
@@ -170,7 +170,7 @@ pub fn old_key_row(key: &str, main: u64, created: u64, version: u64) -> StoredRo
         &created.to_le_bytes(),
         &version.to_le_bytes(),
     ];
-    (KIND_OLD_KEY, key.into(), value.concat())
+    (KIND_V1_KEY, key.into(), value.concat())
 }
 
 /// Reads all; the rows, or what was wrong.

@@ -13,8 +13,8 @@ use super::tree::VALUES;
 use super::{storage_error, sync_dir};
 use crate::digest::Sum;
 use crate::error::StoreError;
-use crate::keys::Dropped;
-use crate::lease::checkpoint::Checkpoint;
+use crate::keys::ObsoleteChange;
+use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::rows::head::{MAX_INLINE_BYTES, split_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{Revision, RowKind, Summary, revision_of};
@@ -75,7 +75,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Deletes the rows of a change that a compaction has dropped.
-    pub fn remove_change(&mut self, change: Dropped) -> Result<(), StoreError> {
+    pub fn remove_change(&mut self, change: ObsoleteChange) -> Result<(), StoreError> {
         self.deleted_bytes += u64::from(change.bytes);
         self.put_raw(&key::change(change.revision, Part::Head), None)?;
         if change.bytes as usize > MAX_INLINE_BYTES {
@@ -100,7 +100,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Writes the last checkpoint of the group's leases.
-    pub fn put_lease_checkpoint(&mut self, checkpoint: &Checkpoint) -> Result<(), StoreError> {
+    pub fn put_lease_checkpoint(&mut self, checkpoint: &LeaseCheckpoint) -> Result<(), StoreError> {
         self.put_raw(&key::LEASE_CHECKPOINT, Some(&checkpoint.to_row()))
     }
 

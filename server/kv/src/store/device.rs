@@ -25,8 +25,8 @@ use multiraft_engine::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
-use super::manifest::invalid;
-use crate::error::{StoreError, is_outage};
+use super::manifest::damaged_file;
+use crate::error::{StoreError, is_device_failure};
 
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
@@ -135,7 +135,7 @@ impl Device {
     }
 
     /// Probes a failing device to detect its recovery, because no client request reaches it any more.
-    pub fn check_again(&self) {
+    pub fn probe_for_recovery(&self) {
         if self.is_failing() && !self.is_slow() && self.probe_succeeds() {
             self.is_failing.store(false, Relaxed);
         }
@@ -144,7 +144,7 @@ impl Device {
     /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
         // An "outage" is one of the four error codes in the module comment.
-        if !error.is_outage() {
+        if !error.is_device_failure() {
             return error;
         }
         if self.is_slow() || !self.probe_succeeds() {
@@ -153,8 +153,8 @@ impl Device {
             }
             self.suspects.lock().clear();
         } else if self.is_persistent(group, Instant::now()) {
-            // `invalid` creates an error that counts as damage.
-            return invalid(error.to_string());
+            // `damaged_file` creates an error that counts as damage.
+            return damaged_file(error.to_string());
         }
         error
     }
@@ -176,7 +176,7 @@ impl Device {
 
     /// Whether a probe of the device succeeds in time. A lack of space or descriptors is not the device's fault.
     fn probe_succeeds(&self) -> bool {
-        probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < SLOW_READ)
+        probe(&self.dir).map_or_else(|error| !is_device_failure(&error), |time| time < SLOW_READ)
     }
 }
 
@@ -241,8 +241,8 @@ mod tests {
         device.is_persistent(GROUP, start);
         device.slow_polls.store(u16::MAX, Relaxed);
         let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
-        // `passes` means that the error is transient.
-        assert!(error.passes() && !error.is_damage(), "{error}");
+        // `is_retryable` means that the error is transient.
+        assert!(error.is_retryable() && !error.is_damage(), "{error}");
         assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
     }
 
@@ -257,12 +257,12 @@ mod tests {
         assert!(!device.is_failing());
         let hung = device.begin_read();
         (0..=SLOW_POLLS).for_each(|_| device.poll());
-        device.check_again();
+        device.probe_for_recovery();
         assert!(device.is_failing());
         drop(hung);
         (0..16).for_each(|_| device.poll());
         assert!(device.is_failing());
-        (0..16).for_each(|_| device.check_again());
+        (0..16).for_each(|_| device.probe_for_recovery());
         assert!(!device.is_failing());
     }
 }

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use rustix::fs::{OFlags, fcntl_setfl};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use super::manifest::{invalid, take};
+use super::manifest::{damaged_file, take};
 use super::storage_error;
 use crate::error::StoreError;
 
@@ -23,7 +23,7 @@ const TRAILER_BYTES: usize = 38;
 /// 30 bytes each.
 const TAIL_BYTES: u64 = 4096;
 /// The size of each read while a whole file is checked.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+pub(crate) const SCRUB_READ_BYTES: usize = 256 << 10;
 /// The alignment of memory for a direct read.
 const PAGE_BYTES: usize = 4096;
 
@@ -41,14 +41,14 @@ impl ListedFile {
     /// 1. A bit flips in the number of sections.
     /// 2. The library allocates memory for that number before it verifies the checksum.
     /// 3. The allocation fails, which ends the process at each start.
-    pub fn check_tail(&self) -> Result<(), StoreError> {
+    pub fn check_table_of_contents(&self) -> Result<(), StoreError> {
         self.to_result(
-            self.has_valid_tail(),
+            self.has_valid_table_of_contents(),
             "the file is cut off, or its end is damaged",
         )
     }
 
-    fn has_valid_tail(&self) -> io::Result<bool> {
+    fn has_valid_table_of_contents(&self) -> io::Result<bool> {
         let file = File::open(&self.path)?;
         let bytes = file.metadata()?.len();
         let start = bytes.saturating_sub(TAIL_BYTES);
@@ -80,9 +80,9 @@ impl ListedFile {
         let file = File::open(&self.path)?;
         // Direct I/O bypasses the page cache, which would hide damage on the disk and evict the pages of active groups.
         let mut is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
-        let mut buffer = vec![0; PIECE_BYTES + PAGE_BYTES];
+        let mut buffer = vec![0; SCRUB_READ_BYTES + PAGE_BYTES];
         let aligned = buffer.as_ptr().align_offset(PAGE_BYTES);
-        let piece = &mut buffer[aligned..][..PIECE_BYTES];
+        let piece = &mut buffer[aligned..][..SCRUB_READ_BYTES];
         let (mut sum, mut offset) = (Xxh3Default::new(), 0);
         loop {
             match file.read_at(piece, offset) {
@@ -105,7 +105,7 @@ impl ListedFile {
     fn to_result(&self, is_valid: io::Result<bool>, message: &str) -> Result<(), StoreError> {
         match is_valid {
             Ok(true) => Ok(()),
-            Ok(false) => Err(invalid(message).at(&self.path)),
+            Ok(false) => Err(damaged_file(message).at(&self.path)),
             Err(error) => Err(storage_error(error).at(&self.path)),
         }
     }

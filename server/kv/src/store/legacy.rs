@@ -20,7 +20,7 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use multiraft_engine::types::GroupId;
 pub(super) use upgrade::upgrade;
 
-use super::manifest::{self, catch_panic, invalid};
+use super::manifest::{self, catch_panic, damaged_file};
 use super::{aside, sync_dir};
 use crate::error::StoreError;
 
@@ -59,7 +59,9 @@ impl Legacy {
             .max_cached_files(Some(64));
         let database = catch_panic(|| builder.open())?;
         if database.seqno() >= DAMAGED_SEQNO {
-            return Err(invalid("a batch in the journal has an impossible number"));
+            return Err(damaged_file(
+                "a batch in the journal has an impossible number",
+            ));
         }
         let keyspace = |name| database.keyspace(name, KeyspaceCreateOptions::default);
         Ok(Self {

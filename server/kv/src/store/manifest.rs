@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::file::ListedFile;
 use super::storage_error;
 use super::tree::{TABLES, VALUES};
-use crate::contain::contain;
+use crate::contain::contain_panic;
 use crate::error::StoreError;
 
 /// The file that names the current manifest. It holds the manifest's number (`u64`), its XXH3 checksum (`u128`), and a zero byte.
@@ -30,7 +30,7 @@ pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
 
 /// Lists the tables and value files of the tree in `dir`. The tree must not change during the call.
 pub(super) fn files(dir: &Path) -> Result<Vec<ListedFile>, StoreError> {
-    let missing = || invalid("the file is missing or too short").at(&dir.join(CURRENT));
+    let missing = || damaged_file("the file is missing or too short").at(&dir.join(CURRENT));
     let manifest = read_checked(dir)?.ok_or_else(missing)?;
     decode(dir, &manifest).map_err(|error| StoreError::from(error).at(dir))
 }
@@ -53,7 +53,7 @@ fn read_checked(dir: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let path = dir.join(format!("v{number}"));
     let manifest = fs::read(&path).map_err(|error| storage_error(error).at(&path))?;
     if xxh3_128(&manifest) != checksum {
-        return Err(invalid("the file does not match its checksum").at(&path));
+        return Err(damaged_file("the file does not match its checksum").at(&path));
     }
     Ok(Some(manifest))
 }
@@ -119,14 +119,18 @@ pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTE
     from.read_exact(&mut bytes).map(|()| bytes)
 }
 
-/// Runs library code that may panic on damaged files. `contain` catches the panic, which is then reported as a damaged file.
+/// Runs library code that may panic on damaged files. `contain_panic` catches the panic, which is then reported as a damaged file.
 pub(super) fn catch_panic<T, E: Into<StoreError>>(
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, StoreError> {
-    contain(call).map_err(invalid)?.map_err(Into::into)
+    contain_panic(call)
+        .map_err(damaged_file)?
+        .map_err(Into::into)
 }
 
 /// Returns the error for a damaged file.
-pub(super) fn invalid(what: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> StoreError {
+pub(super) fn damaged_file(
+    what: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> StoreError {
     storage_error(io::Error::new(ErrorKind::InvalidData, what))
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 
 use super::Batch;
-use super::manifest::{catch_panic, invalid};
+use super::manifest::{catch_panic, damaged_file};
 use super::space::Space;
 use super::tree::{TABLE_BYTES, Tree, VALUE_FILE_BYTES};
 use crate::error::StoreError;
@@ -126,7 +126,7 @@ impl Tree {
         }
         let mut next_key = Some(Slice::empty());
         // A retired tree is one that is marked as deleted.
-        while next_key.is_some() && !self.is_retired() && !space.is_stopping() {
+        while next_key.is_some() && !self.is_deleted() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             // `room_to_rewrite` is the free space that rewrites may use. The minimum of 1 makes each round copy at least one value.
             let mut free_bytes = space.account.room_to_rewrite().max(1);
@@ -152,22 +152,22 @@ impl Tree {
             thread::sleep(VIEW_TIMEOUT / 100);
         }
         // An empty change deletes the versions that have no readers.
-        !self.has_old_views() && self.change(|_, _| Ok::<_, StoreError>(())).is_ok()
+        !self.has_old_views() && self.create_version(|_, _| Ok::<_, StoreError>(())).is_ok()
     }
 
     /// Merges all tables. If value files have garbage, it merges twice: the first merge only finds the files without live values,
     /// and the second deletes them.
     fn merge_all_tables(&self, space: &Space) -> Result<(), StoreError> {
         let merge = || {
-            self.change(|lsm, watermark| {
+            self.create_version(|lsm, oldest_read_seqno| {
                 let garbage_stats = self.garbage_stats();
                 // This estimates the size of the merged tables. Each tombstone disappears together with the row that it deletes.
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
                 // The merge fails early if the disk lacks the space for them.
-                space.check(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
-                catch_panic(|| lsm.major_compact(TABLE_BYTES, watermark))?;
+                space.check_free(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
+                catch_panic(|| lsm.major_compact(TABLE_BYTES, oldest_read_seqno))?;
                 // An old view may have kept deleted rows in the merged tables.
                 if lsm.tombstone_count() == 0 || !self.has_old_views() {
                     self.update_deleted_bytes(|deleted| {
@@ -199,7 +199,9 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
             // The length in a value file has no checksum, so it is verified here. Otherwise the copy would give a damaged value a
             // valid checksum.
             if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
-                return Err(invalid("a value has another length than its table says"));
+                return Err(damaged_file(
+                    "a value has another length than its table says",
+                ));
             }
             bytes = bytes.saturating_sub(value.len() as u64);
             batch.put_raw(&key, Some(&value))?;

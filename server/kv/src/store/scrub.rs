@@ -20,8 +20,8 @@ impl Store {
         let Some(tree) = self.tree(group).filter(|tree| tree.is_created()) else {
             return Ok(());
         };
-        let checked = self.check_files(&tree, &|| !tree.is_retired() && should_continue());
-        if tree.is_retired() {
+        let checked = self.check_files(&tree, &|| !tree.is_deleted() && should_continue());
+        if tree.is_deleted() {
             return Ok(());
         }
         checked.inspect_err(|error| {
@@ -36,17 +36,17 @@ impl Store {
         tree: &Tree,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<(), StoreError> {
-        // `retry_on_shortage` repeats a call that lacks file descriptors, memory or a working device.
-        let files = || self.space.retry_on_shortage(|| tree.files());
+        // `retry_transient` repeats a call that lacks file descriptors, memory or a working device.
+        let files = || self.space.retry_transient(|| tree.files());
         for file in files()? {
-            if tree.is_retired() || self.space.is_stopping() {
+            if tree.is_deleted() || self.space.is_stopping() {
                 break;
             }
             let check = || {
                 file.check_whole(should_continue)
                     .map_err(|error| tree.classify_error(error))
             };
-            let checked = self.space.retry_on_shortage(check);
+            let checked = self.space.retry_transient(check);
             // A merge may have deleted the file meanwhile.
             if checked.is_err() && files()?.contains(&file) {
                 return checked;

@@ -87,7 +87,7 @@ impl Space {
 
     /// Checks that [`Self::reserve_for_write`] would succeed, for a write that already has a [`Reservation`] or that runs while
     /// nothing else writes.
-    pub fn check(&self, bytes: u64) -> Result<(), StoreError> {
+    pub fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve_for_write(bytes).map(drop)
     }
 
@@ -116,7 +116,7 @@ impl Space {
 
     /// Fails if the free space is below half of the safety margin that ordinary log entries must leave free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
-        self.check(self.account.floor(Priority::Entries) / 2)
+        self.check_free(self.account.floor(Priority::Entries) / 2)
     }
 
     /// Records whether a checkpoint has failed for lack of space.
@@ -160,22 +160,22 @@ impl Space {
         mut write: impl FnMut() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         loop {
-            match self.retry_on_shortage(&mut write) {
-                Err(StoreError::Full) if self.pause() => {}
+            match self.retry_transient(&mut write) {
+                Err(StoreError::Full) if self.sleep_before_retry() => {}
                 done => return done,
             }
         }
     }
 
     /// Retries a call while it lacks file descriptors, memory or a working device, until the node stops.
-    pub fn retry_on_shortage<T, E: std::error::Error + 'static>(
+    pub fn retry_transient<T, E: std::error::Error + 'static>(
         &self,
         mut call: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
         let mut is_logged = false;
         loop {
             match call() {
-                Err(error) if is_transient(&error) && self.pause() => {
+                Err(error) if is_transient(&error) && self.sleep_before_retry() => {
                     if !std::mem::replace(&mut is_logged, true) {
                         tracing::warn!(%error, "the key-value store waits for file descriptors, memory or its disk");
                     }
@@ -186,7 +186,7 @@ impl Space {
     }
 
     /// Sleeps before a retry. Returns false if the node is stopping.
-    pub fn pause(&self) -> bool {
+    pub fn sleep_before_retry(&self) -> bool {
         let is_running = !self.is_stopping();
         if is_running {
             thread::sleep(RETRY_PERIOD);

@@ -9,7 +9,7 @@ use multiraft_engine::space::{Account, Volume};
 
 use super::*;
 use crate::disk_space::free_bytes;
-use crate::keys::Dropped;
+use crate::keys::ObsoleteChange;
 use crate::rows::{Revision, encode_change};
 
 const CACHE_BYTES: u64 = 1 << 20;
@@ -131,7 +131,7 @@ fn put(
 }
 
 fn delete(store: &Store, mut revisions: impl Iterator<Item = i64>, bytes: u32) {
-    let dropped = |main| Dropped {
+    let dropped = |main| ObsoleteChange {
         revision: at(main),
         bytes,
     };
@@ -397,7 +397,7 @@ fn a_get_reads_little_of_a_large_table() {
     let store = Store::open(dir.path(), 0).unwrap();
     put(&store, 1..=5000, 900).unwrap();
     let (view, before) = (store.view(GROUP).unwrap(), read_bytes());
-    view.expect_change(at(2500)).unwrap();
+    view.required_change(at(2500)).unwrap();
     let read = read_bytes() - before;
     assert!(read < 12 << 10, "{read}");
 }

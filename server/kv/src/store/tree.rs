@@ -34,7 +34,7 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 
 /// The file that marks a tree as deleted.
-const RETIRED: &str = "retired";
+const DELETED_MARKER: &str = "retired";
 /// The library's directories.
 pub(super) const TABLES: &str = "tables";
 pub(super) const VALUES: &str = "blobs";
@@ -47,7 +47,7 @@ pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
 /// The number of unmerged tables at which a merge is due. Each write of a batch adds such tables.
 const MERGE_THRESHOLD: u8 = 12;
 /// The number of unmerged tables at which a write must merge first. A manifest holds at most 255.
-const MAX_UNMERGED: usize = 100;
+const MAX_UNMERGED_TABLES: usize = 100;
 
 /// The caches and counters that all trees share.
 pub(super) struct Caches {
@@ -109,7 +109,7 @@ pub(super) struct Tree {
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
     /// Whether the tree is marked as deleted ("retired").
-    is_retired: AtomicBool,
+    is_deleted: AtomicBool,
     /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
     has_failed_change: AtomicBool,
     disk_bytes: AtomicU64,
@@ -155,7 +155,7 @@ impl OpenTree {
     }
 
     /// Returns the sequence number of the oldest version that a view still reads.
-    fn watermark(&self) -> SeqNo {
+    fn oldest_read_seqno(&self) -> SeqNo {
         let oldest = self.old_pins.iter().find_map(Weak::upgrade);
         oldest.map_or(*self.pin, |pin| *pin)
     }
@@ -178,13 +178,17 @@ pub(super) fn is_trash(dir: &Path) -> bool {
 
 impl Tree {
     /// Returns a handle for the tree in an existing directory, without opening the tree.
-    pub fn at(group: GroupId, dir: PathBuf, caches: &Arc<Caches>) -> Result<Arc<Self>, StoreError> {
+    pub fn new(
+        group: GroupId,
+        dir: PathBuf,
+        caches: &Arc<Caches>,
+    ) -> Result<Arc<Self>, StoreError> {
         let has = |file: &str| dir.join(file).try_exists().map(AtomicBool::new);
         Ok(Arc::new(Self {
             group,
             caches: Arc::clone(caches),
             is_created: has(manifest::CURRENT)?,
-            is_retired: has(RETIRED)?,
+            is_deleted: has(DELETED_MARKER)?,
             has_failed_change: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             merging: Mutex::default(),
@@ -211,8 +215,8 @@ impl Tree {
     }
 
     /// Marks the tree as deleted, durably. Its directory is removed when the last reference is dropped.
-    pub fn retire(&self) -> Result<(), StoreError> {
-        let marker_path = self.dir.join(RETIRED);
+    pub fn mark_deleted(&self) -> Result<(), StoreError> {
+        let marker_path = self.dir.join(DELETED_MARKER);
         let marked = match File::create(&marker_path) {
             // A disk without a free inode cannot create the marker, but can rename an existing file to it.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
@@ -222,12 +226,12 @@ impl Tree {
         };
         let synced = marked.and_then(|()| self.caches.sync_dir(&self.dir));
         synced.map_err(|error| self.classify_error(storage_error(error)))?;
-        self.is_retired.store(true, Ordering::Relaxed);
+        self.is_deleted.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    pub fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed)
+    pub fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Relaxed)
     }
 
     pub fn disk_bytes(&self) -> u64 {
@@ -252,8 +256,10 @@ impl Tree {
             if self.is_created() {
                 self.read(|| {
                     let files = manifest::files(&self.dir)?;
-                    // `check_tail` verifies a file's table of contents. A damaged one could make the library abort the process.
-                    files.iter().try_for_each(ListedFile::check_tail)
+                    // `check_table_of_contents` verifies a file's table of contents. A damaged one could make the library abort the process.
+                    files
+                        .iter()
+                        .try_for_each(ListedFile::check_table_of_contents)
                 })?;
             }
             let open = catch_panic(|| self.open()).map_err(|error| self.classify_error(error))?;
@@ -372,23 +378,28 @@ impl Tree {
     /// Runs `change` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
     ///
     /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is still read.
-    pub(super) fn change<T, E: From<StoreError>>(
+    pub(super) fn create_version<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (lsm, visible, watermark) = {
+        let (lsm, visible, oldest_read_seqno) = {
             let mut state = self.state.lock();
             let open = self.ensure_open(&mut state)?;
-            (open.lsm.clone(), open.visible.clone(), open.watermark())
+            (
+                open.lsm.clone(),
+                open.visible.clone(),
+                open.oldest_read_seqno(),
+            )
         };
         let result = (self.roll_back_manifest(&lsm, &visible).map_err(E::from))
-            .and_then(|()| change(&lsm, watermark))
+            .and_then(|()| change(&lsm, oldest_read_seqno))
             .inspect_err(|_| self.has_failed_change.store(true, Ordering::Relaxed))?;
         let garbage_stats = GarbageStats::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
-        let watermark = self.publish(garbage_stats);
+        let oldest_read_seqno = self.publish(garbage_stats);
         let mut versions = lsm.get_version_history_lock();
-        (versions.maintenance(&self.dir, watermark)).map_err(|error| self.classify_error(error))?;
+        (versions.maintenance(&self.dir, oldest_read_seqno))
+            .map_err(|error| self.classify_error(error))?;
         Ok(result)
     }
 
@@ -413,13 +424,13 @@ impl Tree {
         }
     }
 
-    /// Works like [`Self::change`], for writing new rows. Takes the `writing` lock.
+    /// Works like [`Self::create_version`], for writing new rows. Takes the `writing` lock.
     pub(super) fn ingest<T, E: From<StoreError>>(
         &self,
         ingest: impl FnOnce(&AnyTree) -> Result<T, E>,
     ) -> Result<T, E> {
         let _writing = self.writing.lock();
-        self.change(|lsm, _| ingest(lsm))
+        self.create_version(|lsm, _| ingest(lsm))
     }
 
     /// Makes the newest version visible to new views. Returns the oldest version that is still read.
@@ -435,12 +446,12 @@ impl Tree {
             open.old_pins.push(Arc::downgrade(&old));
         }
         open.old_pins.retain(|pin| pin.strong_count() > 0);
-        open.watermark()
+        open.oldest_read_seqno()
     }
 
     /// After an error, reopens the tree, which deletes the files of the failed attempt. That works only while no view exists.
     fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
-        if result.is_err() && !self.is_retired() {
+        if result.is_err() && !self.is_deleted() {
             self.close();
             if let Err(error) = self.ensure_open(&mut self.state.lock()) {
                 tracing::debug!(group = %self.group, %error, "the tree does not open after a failure");
@@ -455,7 +466,7 @@ impl Tree {
         space: &Space,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.garbage_stats().unmerged_tables >= MAX_UNMERGED {
+        if self.garbage_stats().unmerged_tables >= MAX_UNMERGED_TABLES {
             let merged = {
                 let _merging = self.merging.lock();
                 self.merge(space)
@@ -488,13 +499,13 @@ impl Tree {
 
     /// Deletes unpinned versions, runs the merges that are due, and reclaims space; see [`super::Store::collect_garbage`].
     pub fn collect_garbage(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
-        if !self.is_created() || self.is_retired() {
+        if !self.is_created() || self.is_deleted() {
             return Ok(());
         }
         let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
             // An empty change deletes the versions that no view pins any more.
-            self.change(|_, _| Ok::<_, StoreError>(()))?;
+            self.create_version(|_, _| Ok::<_, StoreError>(()))?;
             if self.garbage_stats().unmerged_tables >= MERGE_THRESHOLD.into() {
                 self.merge(space)?;
             }
@@ -514,18 +525,18 @@ impl Tree {
             .with_l0_threshold(MERGE_THRESHOLD)
             .with_table_target_size(TABLE_BYTES);
         let strategy = Arc::new(strategy);
-        let step = |lsm: &AnyTree, watermark| {
+        let step = |lsm: &AnyTree, oldest_read_seqno| {
             let old_version = lsm.current_version();
             // A merge rewrites the unmerged tables and the level below them, whose size is estimated here.
             let base_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
             let bytes =
                 (old_version.l0().size() + base_bytes).min(self.garbage_stats().table_bytes);
             let _reserved = space.reserve_for_rewrite(bytes);
-            space.check(bytes)?;
-            catch_panic(|| lsm.compact(strategy.clone(), watermark))?;
+            space.check_free(bytes)?;
+            catch_panic(|| lsm.compact(strategy.clone(), oldest_read_seqno))?;
             Ok::<_, StoreError>(lsm.current_version().id() != old_version.id())
         };
-        while self.change(step)? && !space.is_stopping() {}
+        while self.create_version(step)? && !space.is_stopping() {}
         Ok(())
     }
 
@@ -548,7 +559,7 @@ impl Tree {
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        if !self.is_retired() {
+        if !self.is_deleted() {
             return;
         }
         self.close();

@@ -10,12 +10,12 @@ use lsm_tree::{AbstractTree, AnyTree, Guard, SeqNo, Slice};
 use multiraft_engine::types::GroupId;
 
 use super::damaged_row;
-use super::manifest::invalid;
+use super::manifest::damaged_file;
 use super::tree::Tree;
 use crate::change::Change;
 use crate::error::StoreError;
-use crate::lease::checkpoint::Checkpoint;
-use crate::rows::head::{is_head, join_change};
+use crate::lease::checkpoint::LeaseCheckpoint;
+use crate::rows::head::{has_separate_value, join_change};
 use crate::rows::key::{self, Part};
 use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 
@@ -23,11 +23,11 @@ use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 pub(crate) struct View {
     group: GroupId,
     /// The pinned version; `None` if the group has no rows.
-    pinned: Option<Pinned>,
+    pinned: Option<PinnedVersion>,
 }
 
 /// A pinned version of a tree. The fields must be dropped in this order, because the tree may be closed once the pin is gone.
-struct Pinned {
+struct PinnedVersion {
     lsm: AnyTree,
     /// The version's sequence number. The tree keeps the version's files while this reference exists.
     pin: Arc<SeqNo>,
@@ -36,7 +36,7 @@ struct Pinned {
 
 impl View {
     pub(super) fn new(group: GroupId, lsm: AnyTree, pin: Arc<SeqNo>, tree: Arc<Tree>) -> Self {
-        let pinned = Some(Pinned { lsm, pin, tree });
+        let pinned = Some(PinnedVersion { lsm, pin, tree });
         Self { group, pinned }
     }
 
@@ -55,16 +55,16 @@ impl View {
         value.map(|value| pinned.copy(&value)).transpose()
     }
 
-    /// Returns the rows from `first` up to `end` whose keys `wants` accepts. The values of other rows are not read.
+    /// Returns the rows from `first` up to `end` whose keys `is_wanted` accepts. The values of other rows are not read.
     fn scan(
         &self,
         first: &[u8],
         end: &[u8],
-        wants: fn(&Slice) -> bool,
+        is_wanted: fn(&Slice) -> bool,
     ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
         let rows = self.pinned.as_ref().map(|pinned| {
             let rows = pinned.lsm.range(first..end, *pinned.pin, None);
-            let mut rows = rows.map(move |row| row.into_inner_if(wants));
+            let mut rows = rows.map(move |row| row.into_inner_if(is_wanted));
             let next = move || pinned.tree.read(|| rows.next().transpose()).transpose();
             std::iter::from_fn(next).filter_map(|row| match row {
                 Ok((key, value)) => Some(pinned.copy(&value?).map(|value| (key, value))),
@@ -83,9 +83,9 @@ impl View {
     }
 
     /// Returns the last logged ages of the group's leases, or `None` if their row is missing or damaged.
-    pub fn lease_checkpoint(&self) -> Result<Option<Checkpoint>, StoreError> {
+    pub fn lease_checkpoint(&self) -> Result<Option<LeaseCheckpoint>, StoreError> {
         let row = self.get(&key::LEASE_CHECKPOINT)?;
-        Ok(row.and_then(|row| Checkpoint::from_row(&row)))
+        Ok(row.and_then(|row| LeaseCheckpoint::from_row(&row)))
     }
 
     /// Returns the rows for leases, users, roles, the group's name, alarms and options, in key order.
@@ -98,11 +98,12 @@ impl View {
     /// Returns the change at this revision, or `None` if the store does not have it.
     pub fn change(&self, revision: Revision) -> Result<Option<Arc<Change>>, StoreError> {
         let head = self.get(&key::change(revision, Part::Head))?;
-        head.map(|head| self.complete(revision, head)).transpose()
+        head.map(|head| self.read_whole_change(revision, head))
+            .transpose()
     }
 
     /// Returns a change that must exist, because the in-memory key index lists it. A missing change is reported as corruption.
-    pub fn expect_change(&self, revision: Revision) -> Result<Arc<Change>, StoreError> {
+    pub fn required_change(&self, revision: Revision) -> Result<Arc<Change>, StoreError> {
         self.change(revision)?.ok_or_else(|| self.damaged())
     }
 
@@ -131,9 +132,13 @@ impl View {
     }
 
     /// Decodes a row from [`Self::heads`] into a whole change, and reads its long value if it has one.
-    pub fn complete(&self, revision: Revision, mut row: Bytes) -> Result<Arc<Change>, StoreError> {
-        // `is_head` is true only if the value is in a separate row.
-        if is_head(&row) {
+    pub fn read_whole_change(
+        &self,
+        revision: Revision,
+        mut row: Bytes,
+    ) -> Result<Arc<Change>, StoreError> {
+        // `has_separate_value` is true only if the value is in a separate row.
+        if has_separate_value(&row) {
             let value = self.get(&key::change(revision, Part::Value))?;
             let whole = value.and_then(|value| join_change(&row, value));
             row = whole.ok_or_else(|| self.damaged())?;
@@ -149,7 +154,7 @@ impl View {
         end: Revision,
     ) -> impl Iterator<Item = Result<Arc<Change>, StoreError>> {
         let heads = self.heads_between(first, end);
-        heads.map(|row| row.and_then(|(revision, head)| self.complete(revision, head)))
+        heads.map(|row| row.and_then(|(revision, head)| self.read_whole_change(revision, head)))
     }
 
     fn damaged(&self) -> StoreError {
@@ -157,7 +162,7 @@ impl View {
     }
 }
 
-impl Pinned {
+impl PinnedVersion {
     /// Copies a value, because a slice would keep its whole block in memory.
     ///
     /// The stored length of a long value has no checksum. It is checked here, so that a corrupt length cannot cause a huge copy.
@@ -165,7 +170,7 @@ impl Pinned {
         if value.len() > MAX_ROW_VALUE_BYTES {
             return Err(self
                 .tree
-                .classify_error(invalid("a value is longer than any row")));
+                .classify_error(damaged_file("a value is longer than any row")));
         }
         Ok(Bytes::copy_from_slice(value))
     }

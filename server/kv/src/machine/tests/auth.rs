@@ -185,7 +185,7 @@ fn a_user_is_not_taken_for_a_stranger_while_an_entry_is_applied() {
     let known =
         || [&token, &forged, &Credentials::None].map(|from| machine.seems_known(GROUP, from));
     assert_eq!(known(), [true, false, false]);
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let _applying = slot.memory.write();
     assert_eq!(known(), [true, false, false]);
 }

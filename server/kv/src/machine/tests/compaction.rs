@@ -130,13 +130,16 @@ fn a_key_that_is_deleted_and_put_again_at_the_compacted_revision_stays() {
 fn changes_that_are_forgotten_before_they_are_stored_never_are() {
     let mut bench = Bench::new();
     let machine = Arc::clone(&bench.machine);
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let pause = slot.checkpoint_lock.lock();
     for value in ["1", "2", "3"] {
         bench.set("k", value);
     }
     bench.compact(4).unwrap();
-    machine.inner.with_loaded(GROUP, Group::sweep).unwrap();
+    machine
+        .inner
+        .with_loaded_group(GROUP, Group::sweep)
+        .unwrap();
     drop(pause);
     drop((slot, machine));
     assert_eq!(bench.stored(), [4]);
@@ -185,7 +188,7 @@ fn a_compaction_during_a_sweep_changes_no_fingerprint_and_is_swept_too() {
         group.sweep();
         group.compact(9001);
         let mut prints = vec![group.fingerprint()];
-        while group.needs_sweep_step() {
+        while group.has_unfinished_sweep() {
             group.sweep();
             prints.push(group.fingerprint());
         }
@@ -193,7 +196,7 @@ fn a_compaction_during_a_sweep_changes_no_fingerprint_and_is_swept_too() {
         (prints.len(), group.keys.changes())
     };
     assert_eq!(
-        bench.machine.inner.with_loaded(GROUP, sweep),
+        bench.machine.inner.with_loaded_group(GROUP, sweep),
         Some((1, 3000))
     );
 }

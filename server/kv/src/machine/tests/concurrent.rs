@@ -156,8 +156,8 @@ fn nobody_sees_half_of_an_entry_or_misses_one() {
         scope.spawn(move || {
             until_done(&|| {
                 settle(machine);
-                machine.inner.with_loaded(GROUP, |group| {
-                    group.evict();
+                machine.inner.with_loaded_group(GROUP, |group| {
+                    group.evict_values();
                     group.recent.trim(0);
                 });
             });

@@ -89,7 +89,7 @@ fn of_a_group_that_was_removed_before_it_was_stored_nothing_comes_back() {
         bench.set("k", "1");
         assert_eq!(bench.machine.groups().unwrap(), [GROUP]);
         if round % 2 == 0 {
-            bench.machine.inner.scheduler.flushes.add(GROUP);
+            bench.machine.inner.scheduler.checkpoint_jobs.add(GROUP);
             std::thread::yield_now(); // a checkpoint may have begun
         }
         bench.machine.remove_group(GROUP).unwrap();

@@ -32,7 +32,7 @@ fn filled() -> Bench {
 fn a_deletion_and_its_checkpoint_need_little_memory_beside_the_changes() {
     let mut bench = filled();
     let machine = Arc::clone(&bench.machine);
-    let (_pin, slot) = (machine.pin(GROUP), machine.inner.slot(GROUP));
+    let (_pin, slot) = (machine.pin(GROUP), machine.inner.find_or_create_slot(GROUP));
     machine.load(GROUP).unwrap();
     let _checkpoint_lock = slot.checkpoint_lock.lock();
     let deletion = allocation_counter::measure(|| {
@@ -40,7 +40,7 @@ fn a_deletion_and_its_checkpoint_need_little_memory_beside_the_changes() {
         assert_eq!(response.deleted, i64::from(KEYS));
     });
     let checkpoint = allocation_counter::measure(|| {
-        let written = slot.edit(|group| machine.inner.checkpoint_locked(group));
+        let written = slot.with_group_mut(|group| machine.inner.checkpoint_locked(group));
         written.unwrap().unwrap();
     });
     let passing = deletion
@@ -62,11 +62,11 @@ fn a_view_keeps_no_large_deletion_in_memory() {
     for (number, take_view) in views.into_iter().enumerate() {
         let mut bench = filled();
         let machine = Arc::clone(&bench.machine);
-        let (_pin, slot) = (machine.pin(GROUP), machine.inner.slot(GROUP));
+        let (_pin, slot) = (machine.pin(GROUP), machine.inner.find_or_create_slot(GROUP));
         machine.load(GROUP).unwrap();
         let checkpoint_lock = slot.checkpoint_lock.lock();
         bench.delete(all_keys()).unwrap();
-        let first = slot.edit(|group| group.recent.unstored().next().map(Arc::downgrade));
+        let first = slot.with_group_mut(|group| group.recent.unstored().next().map(Arc::downgrade));
         drop(checkpoint_lock);
 
         let _view = take_view(&machine);

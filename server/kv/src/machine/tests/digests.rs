@@ -5,7 +5,7 @@ use multiraft_proto::etcdserverpb::LeaseGrantRequest;
 
 use super::restore::{assert_same, restore, state_of};
 use super::*;
-use crate::keys::Dropped;
+use crate::keys::ObsoleteChange;
 use crate::rows::key::{self, Part};
 use crate::rows::{Setting, encode_change};
 use crate::snapshot::tests::{Memory, Source};
@@ -77,7 +77,7 @@ fn a_snapshot_or_an_export_that_lacks_a_row_is_not_written() {
     let bench = stored_group();
     let revision = Revision { main: 3, sub: 0 };
     edit_rows(&bench.machine, |batch| {
-        batch.remove_change(Dropped { revision, bytes: 0 })
+        batch.remove_change(ObsoleteChange { revision, bytes: 0 })
     });
     let mut view = StateMachine::snapshot(&*bench.machine, GROUP).unwrap();
     let error = view.write_to(&mut Memory::default()).unwrap_err();
@@ -93,9 +93,9 @@ fn the_fingerprint_does_not_depend_on_the_sweep_a_restart_or_a_snapshot() {
     bench.set("k", "3"); // 7
     let before = fingerprint(&bench.machine);
     // Applied to the group alone, so that the keeper does not sweep.
-    let unswept = bench.machine.inner.with_loaded(GROUP, |group| {
+    let unswept = bench.machine.inner.with_loaded_group(GROUP, |group| {
         group.compact(7);
-        assert!(group.needs_sweep_step());
+        assert!(group.has_unfinished_sweep());
         let unswept = (group.fingerprint(), group.digest());
         group.state.compacted = 0;
         unswept

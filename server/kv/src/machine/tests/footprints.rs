@@ -33,8 +33,8 @@ fn a_load_without_room_unloads_even_a_busy_index_whose_size_stays_known() {
     machine.load(GROUP).unwrap();
     machine
         .inner
-        .slot(GROUP)
-        .is_busy
+        .find_or_create_slot(GROUP)
+        .is_thrashing
         .store(true, Ordering::Relaxed);
     machine.load(OTHER).unwrap();
     assert_eq!(resident_mib(machine), [0, 3]);
@@ -135,7 +135,7 @@ fn entries_that_waited_for_an_index_are_stored_on_the_way() {
         .collect();
     let machine = &bench.machine;
     machine.inner.scheduler.close();
-    machine.inner.loads.close();
+    machine.inner.load_jobs.close();
     machine.apply(&entries).unwrap();
     machine.load(GROUP).unwrap();
     assert!(machine.usage().unstored_bytes < 10 << 20);

@@ -166,7 +166,7 @@ fn a_watcher_under_way_is_told_what_was_compacted_meanwhile() {
     assert_eq!(machine.before(GROUP, &all.changes[0]).unwrap(), None);
     settle(&machine);
     let forget = |group: &mut Group| group.recent.trim(0);
-    machine.inner.with_loaded(GROUP, forget).unwrap();
+    machine.inner.with_loaded_group(GROUP, forget).unwrap();
     assert_eq!(machine.rest_now(GROUP, 3), Some(gone.clone()));
     assert_eq!(machine.rest(GROUP, 3, ALL).unwrap(), gone);
     let newest = machine.rest(GROUP, 4, ALL).unwrap().unwrap();
@@ -181,10 +181,14 @@ fn the_key_before_a_change_is_in_memory_beside_it() {
     bench.set("k", "2"); // 3
     bench.machine.flush().unwrap();
     let forget = |group: &mut Group| group.recent.trim(0);
-    bench.machine.inner.with_loaded(GROUP, forget).unwrap();
+    bench
+        .machine
+        .inner
+        .with_loaded_group(GROUP, forget)
+        .unwrap();
     assert_eq!(bench.machine.changes_now(GROUP, 3), None);
     let machine = Arc::clone(&bench.machine);
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let _pause = slot.checkpoint_lock.lock();
     bench.set("k", "3"); // 4
     bench.delete(delete("k", "")).unwrap(); // 5
@@ -263,7 +267,7 @@ fn news_come_before_the_group_changes_again() {
     let mut bench = Bench::new();
     bench.set("k", "1");
     let listener = Arc::new(Listener {
-        slot: bench.machine.inner.slot(GROUP),
+        slot: bench.machine.inner.find_or_create_slot(GROUP),
         found: Mutex::default(),
     });
     let mut news = bench.machine.news(GROUP);

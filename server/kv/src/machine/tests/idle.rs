@@ -66,8 +66,8 @@ fn a_restart_an_election_a_watcher_a_snapshot_and_a_lease_that_is_not_due_load_n
     let mut bench = restarted(bench);
     let machine = Arc::clone(&bench.machine);
     let pass = |seconds: u64| {
-        let slot = machine.inner.slot(GROUP);
-        slot.edit(|group| group.leases.pass(Duration::from_secs(seconds)));
+        let slot = machine.inner.find_or_create_slot(GROUP);
+        slot.with_group_mut(|group| group.leases.advance_time(Duration::from_secs(seconds)));
         machine.maintain_leases(&led_for(Duration::from_secs(seconds)))
     };
 
@@ -114,7 +114,7 @@ fn indexes_beyond_their_budget_are_unloaded_but_not_those_in_use() {
     let Bench { dir, machine, .. } = large();
     drop(machine);
     let machine = KvMachine::open_within(dir.path(), 1, 100_000).unwrap();
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     machine.load(GROUP).unwrap();
     assert!(machine.usage().index_bytes > 100_000);
     let no_flusher = slot.checkpoint_lock.lock();
@@ -171,7 +171,7 @@ fn the_cache_grows_for_values_that_are_read_and_not_for_those_that_are_written()
                 ..range("", "")
             });
         }
-        bench.machine.inner.evict();
+        bench.machine.inner.evict_values();
         bench.machine.usage().value_bytes >= 18 << 20
     });
 }
@@ -197,7 +197,7 @@ fn crowded() -> (Bench, [GroupId; 5]) {
 }
 
 fn set_unloaded_at(machine: &KvMachine, group: GroupId, at: Option<Instant>) {
-    *machine.inner.slot(group).unloaded_at.lock() = at;
+    *machine.inner.find_or_create_slot(group).unloaded_at.lock() = at;
 }
 
 #[test]

@@ -11,8 +11,8 @@ use super::restore::{restore, state_of};
 use super::*;
 use crate::check::MAX_LEASE_SECONDS;
 use crate::command::decode;
-use crate::lease::checkpoint::Checkpoint;
-use crate::machine::leases::{LeaseTime, MAX_EXPIRIES};
+use crate::lease::checkpoint::LeaseCheckpoint;
+use crate::machine::leases::{LeaseTime, MAX_EXPIRIES_PER_CALL};
 use crate::snapshot::tests::Source;
 
 /// Seconds beyond all leases that are left to expire here.
@@ -59,8 +59,12 @@ fn keys(machine: &KvMachine, id: i64) -> Option<Vec<Bytes>> {
 
 /// Nobody speaks for so long.
 fn pass(machine: &KvMachine, seconds: u64) {
-    let pass = |group: &mut Group| group.leases.pass(Duration::from_secs(seconds));
-    machine.inner.slot(GROUP).edit(pass).unwrap();
+    let pass = |group: &mut Group| group.leases.advance_time(Duration::from_secs(seconds));
+    machine
+        .inner
+        .find_or_create_slot(GROUP)
+        .with_group_mut(pass)
+        .unwrap();
 }
 
 /// The leases that have come to their end.
@@ -228,7 +232,7 @@ fn an_expiry_behind_a_renewal_does_nothing() {
 #[test]
 fn the_ends_of_leases_are_proposed_once_by_who_leads_for_a_while() {
     let mut bench = Bench::new();
-    let ids = 1..=2 * i64::try_from(MAX_EXPIRIES).unwrap();
+    let ids = 1..=2 * i64::try_from(MAX_EXPIRIES_PER_CALL).unwrap();
     for id in ids.clone() {
         grant(&mut bench, id, 60).unwrap();
     }
@@ -238,8 +242,9 @@ fn the_ends_of_leases_are_proposed_once_by_who_leads_for_a_while() {
         let led = led.map(|seconds| (GROUP, Duration::from_secs(seconds)));
         let leading = led.into_iter().collect();
         let mut commands = StateMachine::on_time(&*machine, &leading);
-        commands
-            .retain(|(_, command)| Checkpoint::in_entry(command, time(&machine).term).is_none());
+        commands.retain(|(_, command)| {
+            LeaseCheckpoint::in_entry(command, time(&machine).term).is_none()
+        });
         commands
     };
     assert_eq!(ends(None), [], "another node leads");
@@ -324,7 +329,7 @@ fn checkpoints_are_rare_under_a_stable_leader() {
     let mut bench = Bench::new();
     bench.set("k", "1");
     pass(&bench.machine, LONG);
-    bench.machine.repeat_lease_checkpoint(GROUP);
+    bench.machine.request_lease_checkpoint(GROUP);
     assert_eq!(checkpoint(&bench.machine, LONG), None, "there is no lease");
     grant(&mut bench, 5, 3600).unwrap();
     let (machine, term) = (&bench.machine, time(&bench.machine).term);

@@ -30,8 +30,8 @@ fn an_entry_that_reads_the_disk_or_many_keys_is_not_light() {
     let mut bench = Bench::new();
     let revision = bench.set("cold", "old");
     settle(&bench.machine);
-    bench.machine.inner.with_loaded(GROUP, |group| {
-        group.evict();
+    bench.machine.inner.with_loaded_group(GROUP, |group| {
+        group.evict_values();
         group.recent.trim(0);
     });
     bench.set("warm", "old");
@@ -62,7 +62,7 @@ fn an_entry_that_reads_the_disk_or_many_keys_is_not_light() {
         let found = bench
             .machine
             .inner
-            .with_loaded(GROUP, |group| is_light(group, &entry));
+            .with_loaded_group(GROUP, |group| is_light(group, &entry));
         assert_eq!(found, Some(expected), "{request:?}");
     }
 }
@@ -75,7 +75,7 @@ fn a_locked_group_or_a_heavy_entry_ends_the_call() {
     let entries = [light(), Request::DeleteRange(delete("a", "z")), light()]
         .map(|request| bench.request_entry(request));
     let applies_none = || bench.machine.apply_light(&entries).unwrap().is_empty();
-    let slot = bench.machine.inner.slot(GROUP);
+    let slot = bench.machine.inner.find_or_create_slot(GROUP);
     let reader = slot.memory.read();
     assert!(applies_none());
     drop(reader);

@@ -82,7 +82,7 @@ fn late_entries_are_applied_when_the_store_is_back() {
         bench.machine.revision(GROUP).is_err(),
         "an entry is missing"
     );
-    let slot = bench.machine.inner.slot(GROUP);
+    let slot = bench.machine.inner.find_or_create_slot(GROUP);
     let no_load = slot.memory.write();
     std::fs::remove_file(&tables).unwrap();
     std::fs::rename(elsewhere, tables).unwrap();
@@ -129,7 +129,7 @@ fn what_is_asked_for_now_does_not_wait() {
     let told = machine.changes_now(GROUP, 3).unwrap().unwrap();
     assert_eq!(machine.key_now(GROUP, b"k"), Some((2, 3)));
     assert_eq!(machine.key_now(GROUP, b"l"), Some((0, 0)));
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let _memory = slot.memory.write();
     let (answered, answers) = mpsc::channel();
     std::thread::spawn(move || {
@@ -163,6 +163,6 @@ fn groups_without_values_keep_no_others_from_being_let_go() {
     };
     let (_, large) = Bench::new().request_entry(Request::Put(large));
     machine.apply(&[(GroupId(u32::MAX), large)]).unwrap();
-    machine.inner.evict();
+    machine.inner.evict_values();
     assert_eq!(machine.inner.cached.bytes(), 0);
 }

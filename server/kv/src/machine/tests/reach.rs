@@ -310,7 +310,7 @@ fn the_store_takes_copied_values_before_more_are_made() {
         .collect();
     let (machine, last) = (&bench.machine, bench.last());
     let outcomes = std::thread::scope(|scope| {
-        let slot = machine.inner.slot(GROUP);
+        let slot = machine.inner.find_or_create_slot(GROUP);
         let paused = slot.checkpoint_lock.lock();
         let before = machine.applied(GROUP).unwrap();
         let applying = scope.spawn(|| machine.apply(&entries).unwrap());

@@ -371,7 +371,7 @@ fn a_transaction_that_only_reads_shares_the_group_with_other_readers() {
     let mut bench = Bench::new();
     bench.set("k", "1");
     let (machine, last) = (Arc::clone(&bench.machine), bench.last());
-    let slot = machine.inner.slot(GROUP);
+    let slot = machine.inner.find_or_create_slot(GROUP);
     let _memory = slot.memory.read();
     let is_one = compare("k", CompareResult::Equal, TargetUnion::Value("1".into()));
     let request = txn([is_one], [get("k")], []);

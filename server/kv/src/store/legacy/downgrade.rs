@@ -13,7 +13,7 @@ use super::{
     DOWNGRADE_DIR, EMPTIED, Legacy, move_files, remove_downgrade_dir, remove_files, row_key,
 };
 use crate::error::StoreError;
-use crate::rows::head::{is_head, split_change};
+use crate::rows::head::{has_separate_value, split_change};
 use crate::rows::{Revision, RowKind, Setting, revision_key};
 use crate::store::format::{self, Format};
 use crate::store::{GROUPS, Store, damaged_row, sync_dir};
@@ -68,8 +68,8 @@ fn copy_all(store: &Store, work_dir: &Path) -> Result<usize, StoreError> {
             let (revision, head) = row?;
             let key = row_key(group, &revision_key(revision));
             // A head is the row of a change without its long value. Both formats store such a value in a row of its own.
-            if is_head(&head) {
-                let change = view.complete(revision, head.clone())?;
+            if has_separate_value(&head) {
+                let change = view.read_whole_change(revision, head.clone())?;
                 let (_, value) = split_change(change.row()).ok_or_else(|| damaged(group))?;
                 values.write(key.clone(), &*value)?;
             }

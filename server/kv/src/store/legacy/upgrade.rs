@@ -14,7 +14,7 @@ use multiraft_engine::types::GroupId;
 
 use super::{EMPTIED, KEEP_MARKER, Legacy, REMOVING, RESTORING, row_key};
 use crate::error::StoreError;
-use crate::rows::head::{Head, is_head, join_change};
+use crate::rows::head::{Head, has_separate_value, join_change};
 use crate::rows::{GroupState, RowKind, Summary, revision_of};
 use crate::store::{Batch, Store, damaged_row, format};
 
@@ -110,7 +110,7 @@ fn check_free_space(
     // Twice the size of the old files is taken to be enough. If that much is free, the rows need not be counted.
     if store
         .space
-        .check(needed + 2 * legacy.database.disk_space()?)
+        .check_free(needed + 2 * legacy.database.disk_space()?)
         .is_ok()
     {
         return Ok(());
@@ -123,7 +123,7 @@ fn check_free_space(
     }
     store
         .space
-        .check(needed)
+        .check_free(needed)
         .map_err(|_| no_space_error(&store.dir, needed, free))
 }
 
@@ -169,7 +169,7 @@ fn copy_rows(
             let (whole_key, mut value) = row.into_inner()?;
             let key = &whole_key[prefix.len()..];
             // A change with a long value is stored in two rows: a "head", and the value. Join them.
-            if kind == RowKind::Revision && is_head(&value) {
+            if kind == RowKind::Revision && has_separate_value(&value) {
                 let long_value = legacy.values.get(&whole_key)?.ok_or_else(damaged)?;
                 let whole = join_change(&value, long_value.to_vec().into()).ok_or_else(damaged)?;
                 value = (&*whole).into();
