@@ -54,7 +54,8 @@ pub fn encode_command(request: Request) -> Result<Bytes, Refusal> {
 
 /// Encodes a request for the log in format 1; refuses one over [`MAX_REQUEST_BYTES`].
 pub fn encode_command_of(caller: Caller, request: Request) -> Result<Bytes, Refusal> {
-    encode_as(caller, request, false, MAX_REQUEST_BYTES)
+    let is_large = false;
+    encode_as(caller, request, is_large, MAX_REQUEST_BYTES)
 }
 
 /// Returns the lowest format that can carry a request: 2 for a large transaction, and otherwise 1.
@@ -115,7 +116,7 @@ pub fn encode_options(change: OptionChange) -> Bytes {
     command.encode_to_vec().into()
 }
 
-/// Whether a payload is internal maintenance ("upkeep"): a comparison of replicas or an automatic compaction.
+/// Whether a payload is internal maintenance: a comparison of replicas or an automatic compaction.
 pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     matches!(
         decode_operation(payload),

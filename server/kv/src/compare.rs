@@ -206,7 +206,8 @@ impl Comparisons {
         // A group that was created again under the same id has lower indexes than before.
         if previous.is_none_or(|previous| begun_by != previous.begun_by) {
             // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
-            let repeated = previous.filter(|b| b.differs() && b.part.first == check.first);
+            let repeated = previous
+                .filter(|previous| previous.differs() && previous.part.first == check.first);
             let differs_since = repeated.and_then(|previous| previous.differs_since);
             let new = Comparison::new(begun_by, check, now, differs_since);
             self.groups.insert(group, new);
@@ -239,11 +240,11 @@ impl Comparisons {
         voters: &BTreeSet<u64>,
         alarmed: &BTreeSet<u64>,
     ) -> Decision {
-        let found = self.groups.get(&group);
-        let Some((comparison, own_hash)) =
-            found.and_then(|latest| Some((latest, latest.own_hash?)))
-        else {
-            return Decision::Nothing; // this member has no hash
+        let Some(comparison) = self.groups.get(&group) else {
+            return Decision::Nothing;
+        };
+        let Some(own_hash) = comparison.own_hash else {
+            return Decision::Nothing;
         };
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;

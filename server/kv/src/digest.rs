@@ -1,5 +1,5 @@
-//! The digest is a checksum of a group's state. It consists of two sums of row hashes: one over the changes of keys, and one over
-//! the *settings* (all other state, such as leases and users).
+//! The *digest* is a checksum of a group's state, which detects damaged rows and replicas that have diverged. It consists of two
+//! sums of row hashes: one over the changes of keys, and one over the *settings* (all other state, such as leases and users).
 //!
 //! A sum does not depend on the order of the rows or on the store's layout, and a write updates it by adding one row's hash.
 //! The sums are verified at these points:

@@ -1,4 +1,7 @@
-//! Implements the engine's [`StateMachine`] trait for the key-value machine.
+//! Connects the key-value machine to the Raft engine, by implementing the engine's [`StateMachine`] trait.
+//!
+//! Most methods only forward to [`KvMachine`]. The others keep a transient failure, such as a full disk or a lack of file
+//! descriptors, from being reported as an error that would halt the group or the node.
 //!
 //! While the disk is full, entries are applied in memory, until the changes that are not yet on disk reach their memory limit.
 
@@ -54,7 +57,6 @@ impl StateMachine for KvMachine {
     }
 
     fn flush_before_stop(&self) -> Result<(), KvError> {
-        // Stores the groups whose replay would be slow or unsafe, and a few small ones. The next start replays the others.
         self.checkpoint_before_stop()
     }
 
@@ -107,7 +109,7 @@ impl StateMachine for KvMachine {
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
-            // The disk is full (`is_retryable` means transient). The engine repeats the restore once there is free space.
+            // The disk is full. The engine repeats the restore once there is free space.
             Err(RestoreError::Machine(KvError::Store(error))) if error.is_retryable() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
@@ -119,7 +121,6 @@ impl StateMachine for KvMachine {
     }
 
     fn pause_for_shortage(&self) -> bool {
-        // Sleeps before a retry. The result is false if the node is stopping.
         self.sleep_before_retry()
     }
 

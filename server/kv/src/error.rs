@@ -159,7 +159,8 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the error is transient: the store recovers by itself, or soon reports a different error.
+    /// Whether the store recovers from this error by itself, or soon reports a different one. Unlike [`is_transient`], this includes
+    /// a full disk.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }
@@ -195,7 +196,7 @@ pub(crate) fn is_device_failure(error: &std::io::Error) -> bool {
     has_code(error, &codes.map(Errno::raw_os_error))
 }
 
-/// Whether a call should be retried, because it lacked file descriptors or memory (a "shortage"), or a working device.
+/// Whether a call should be retried, because it lacked file descriptors, memory or a working device.
 pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_device_failure))

@@ -1,4 +1,5 @@
-//! The in-memory state of one group, and the operations that change it.
+//! The in-memory state of one group, and the operations that change it. Applying an entry changes a [`Group`], and reads and
+//! watchers are served from it. The machine keeps each group behind a lock.
 //!
 //! A compaction only moves the first readable revision. A background *sweep* then removes the obsolete changes from the index of
 //! keys, in short steps. A *checkpoint* writes changes to the on-disk store; until then they are *unstored*.
@@ -160,7 +161,7 @@ impl Group {
     ) {
         let compacted = self.state.compacted;
         let mut new_change = None;
-        let previous_state = self.keys.record(name, |key| {
+        let replaced = self.keys.record(name, |key| {
             let kv = write(key.filter(|key| key.is_live()));
             let previous = key.map_or_else(Revision::default, |key| key.previous(compacted));
             let change = new_change.insert(Change::new(revision, previous, &kv));
@@ -175,24 +176,23 @@ impl Group {
             self.activity.puts += 1;
             self.cached.add(&change);
         }
-        if let Some(old) = previous_state.as_ref().and_then(|key| key.change.as_ref()) {
-            self.cached.subtract(old);
+        let (old_lease, old_change) = replaced.map_or((0, None), |key| (key.lease, key.change));
+        if let Some(old_change) = &old_change {
+            self.cached.subtract(old_change);
         }
-        let (lease, previous_state) =
-            previous_state.map_or((0, None), |key| (key.lease, key.change));
-        if lease != change.kv.lease {
-            self.leases.detach(lease, name);
+        if old_lease != change.kv.lease {
+            self.leases.detach(old_lease, name);
             self.leases.attach(change.kv.lease, name);
         }
-        self.recent.push(change, previous_state);
+        self.recent.push(change, old_change);
     }
 
     /// Returns the change of the key `name` at this revision, if it is in memory.
-    pub fn in_memory(&self, name: &[u8], revision: Revision) -> Option<&Arc<Change>> {
+    pub fn cached_change(&self, name: &[u8], revision: Revision) -> Option<&Arc<Change>> {
         self.cached_change_of(self.keys.get(name), revision)
     }
 
-    /// Works like [`Self::in_memory`], for a key that the caller has already looked up.
+    /// Works like [`Self::cached_change`], for a key that the caller has already looked up.
     pub fn cached_change_of<'a>(
         &'a self,
         key: Option<&'a Key>,
@@ -206,7 +206,7 @@ impl Group {
     /// Returns the previous change of the same key, if it is in memory.
     pub fn previous_change(&self, change: &Change) -> Option<&Arc<Change>> {
         let in_recent = self.recent.previous(change.revision);
-        in_recent.or_else(|| self.in_memory(&change.kv.key, change.previous))
+        in_recent.or_else(|| self.cached_change(&change.kv.key, change.previous))
     }
 
     /// Returns a change that the index lists, from memory or else from the store. May wait for the disk.
@@ -216,7 +216,7 @@ impl Group {
         name: &[u8],
         revision: Revision,
     ) -> Result<Arc<Change>, StoreError> {
-        match self.in_memory(name, revision) {
+        match self.cached_change(name, revision) {
             Some(change) => Ok(Arc::clone(change)),
             None => store.fetch(self.id, revision),
         }
@@ -333,7 +333,8 @@ impl Group {
         self.unstored.record_edit();
         let obsolete_changes = &mut self.obsolete_changes;
         self.sweep_cursor =
-            (self.keys).compact(start.as_deref(), STEP_KEYS, compacted, obsolete_changes);
+            self.keys
+                .compact(start.as_deref(), STEP_KEYS, compacted, obsolete_changes);
         if self.sweep_cursor.is_none() {
             self.swept_revision = self.sweep_target;
         }

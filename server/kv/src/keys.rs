@@ -158,28 +158,34 @@ impl Key {
     /// Returns the number of the key's oldest changes that are obsolete. A change is obsolete if no reader or watcher at the
     /// revision `compacted` or later needs it. Watchers still receive a deletion at `compacted` itself, as in etcd v3.6.
     fn obsolete_count(&self, compacted: i64) -> usize {
-        let is_older = |past: &PastChange| past.main < compacted;
-        let change = |at: usize| self.past.get(at).copied().unwrap_or(self.newest());
+        let is_older = |change: &PastChange| change.main < compacted;
+        // The positions count the changes in `past`, followed by the newest change.
+        let change_at = |position: usize| self.past.get(position).copied().unwrap_or(self.newest());
         let mut older_count = self.past.partition_point(is_older);
         if older_count == self.past.len() && is_older(&self.newest()) {
             older_count += 1;
         }
-        // A read at `compacted` sees the last earlier change, if that is a put and the key has no change at `compacted`.
-        let is_last_older_visible = older_count > 0
-            && !change(older_count - 1).is_deletion()
-            && (older_count > self.past.len() || change(older_count).main > compacted);
+        if older_count == 0 {
+            return 0;
+        }
+        // A read at `compacted` sees the last older change, if that is a put and the key has no change at `compacted`.
+        let has_change_at_compacted =
+            older_count <= self.past.len() && change_at(older_count).main <= compacted;
+        let is_last_older_visible =
+            !change_at(older_count - 1).is_deletion() && !has_change_at_compacted;
         older_count - usize::from(is_last_older_visible)
     }
 
     /// Whether a reader or watcher at `compacted` or later can see this change.
     pub fn is_visible(&self, change: Revision, compacted: i64) -> bool {
-        let at = if change == self.modified {
+        let position = if change == self.modified {
             Some(self.past.len())
         } else {
-            let found = (self.past).binary_search_by_key(&change, PastChange::revision);
-            found.ok()
+            self.past
+                .binary_search_by_key(&change, PastChange::revision)
+                .ok()
         };
-        at.is_some_and(|at| at >= self.obsolete_count(compacted))
+        position.is_some_and(|position| position >= self.obsolete_count(compacted))
     }
 
     /// Returns the visible changes up to `at`, and cross-checks each with [`Self::is_visible`].
@@ -300,13 +306,14 @@ impl Keys {
 
     /// Returns all keys of a span, including deleted ones.
     pub fn range<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
-        let (one, many) = match span {
+        // A single key is looked up directly, which is faster than a range.
+        let (single_key, bounds) = match span {
             Span::One(name) => (self.by_name.get_key_value(name), None),
             Span::From(_) | Span::Between(..) => (None, span.bounds()),
         };
-        let many = many.map(|bounds| self.by_name.range::<[u8], _>(bounds));
-        let found = one.into_iter().chain(many.into_iter().flatten());
-        found.map(|(key, at)| (&**key, at))
+        let range = bounds.map(|bounds| self.by_name.range::<[u8], _>(bounds));
+        let found = single_key.into_iter().chain(range.into_iter().flatten());
+        found.map(|(name, key)| (&**name, key))
     }
 
     /// Returns the keys of a span that are not deleted.
@@ -349,7 +356,8 @@ impl Keys {
         obsolete_changes: &mut Vec<ObsoleteChange>,
     ) -> Option<Box<[u8]>> {
         let mut obsolete_keys = Vec::new();
-        let (mut last, mut bytes, already_listed) = (None, 0, obsolete_changes.len());
+        let already_listed = obsolete_changes.len();
+        let (mut last, mut bytes) = (None, 0);
         for (at, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))

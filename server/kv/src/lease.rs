@@ -51,11 +51,12 @@ impl Lease {
     fn memory_bytes(&self) -> u64 {
         let keys = self.keys.len() as u64;
         // An empty set allocates no node.
-        let set = keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
-        LEASE_BYTES + set + keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES
+        let key_set_bytes =
+            keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
+        let deletion_bytes = keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES;
+        LEASE_BYTES + key_set_bytes + deletion_bytes
     }
 
-    /// Returns the granted TTL.
     pub fn ttl_duration(&self) -> Duration {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
@@ -118,10 +119,10 @@ impl Leases {
         }
     }
 
-    /// Renews a lease. `by` is the index of the renewal's log entry. Returns the TTL, or `None` if there is no such lease.
-    pub fn renew(&mut self, id: i64, by: Index) -> Option<i64> {
+    /// Renews a lease. Returns the TTL, or `None` if there is no such lease.
+    pub fn renew(&mut self, id: i64, renewal_index: Index) -> Option<i64> {
         let lease = self.all.get_mut(&id)?;
-        lease.renewal_index = by;
+        lease.renewal_index = renewal_index;
         lease.renewed_at = Instant::now();
         Some(lease.ttl)
     }

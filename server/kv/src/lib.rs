@@ -27,6 +27,7 @@
 //! | `machine/scheduler`, `machine/replace` | Background work, and restoring or removing a group |
 //! | `snapshot`, `store` | A group's state as one stream, and the embedded store |
 //! | [`backup`], `bolt` | A group as an etcd database, and that database's file format |
+//! | `compat` | The released names of renamed methods |
 //!
 //! Invariants:
 //! - Equal logs give equal states on all replicas, regardless of batching and crashes. The responses are equal too, except that a

@@ -3,8 +3,12 @@
 //! Each node has one machine. Unless its documentation says otherwise, a method may wait for the store, so async code must call
 //! it from a blocking thread. The entries of a group must arrive in index order, and one call may carry entries of many groups.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
-//! in-memory map from keys to revisions, which is loaded on demand.
+//! This file has the machine's shared state, and starts and stops its background threads. Each submodule adds the methods for one
+//! task; `lib.rs` lists them in reading order.
+//!
+//! Each group has a *slot*, which holds its in-memory state and its locks. Entries are applied to that state, and their changes are
+//! *unstored* until a *checkpoint* writes them to the on-disk store. A group's *index* is its in-memory map from keys to
+//! revisions, which is loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -27,7 +31,7 @@ pub use history::{Changes, CompactedAt};
 #[doc(hidden)]
 pub use index_eviction::IndexPin;
 use jobs::Jobs;
-use leases::PendingExpiry;
+use leases::PendingExpiries;
 pub use leases::{LeaseInfo, LeaseTime};
 use multiraft_engine::space::Account;
 use multiraft_engine::types::{GroupId, Index};
@@ -173,13 +177,13 @@ struct Inner {
     cached: Arc<CachedBytes>,
     /// The bytes of all groups' changes that wait for a checkpoint.
     unstored_bytes: Arc<AtomicUsize>,
+    /// This node's member id.
     member: u64,
     /// Publishes the applied entries of consistency checks.
     checks: broadcast::Sender<AppliedCheck>,
     /// The groups that applied a check while `checks` had no receiver.
     missed_checks: corruption::MissedChecks,
-    /// The recently proposed lease expiries, by group and lease id.
-    pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
+    pending_expiries: Mutex<PendingExpiries>,
     /// Returns whether a group's leases are paused.
     lease_pause_filter: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
@@ -347,7 +351,6 @@ impl Inner {
         self.slots.read().get(&group).map(Arc::clone)
     }
 
-    /// Returns a group's slot, and creates it if there is none.
     fn find_or_create_slot(&self, group: GroupId) -> Arc<Slot> {
         self.find_slot(group).unwrap_or_else(|| {
             let new = || Arc::new(Slot::new(self.member, Arc::clone(&self.unstored_bytes)));
@@ -386,7 +389,6 @@ impl Inner {
             return None;
         };
         let result = work(group);
-        // Update the copies of the group's state that are read without the lock.
         slot.refresh_copies(&memory);
         Some(result)
     }

@@ -1,4 +1,5 @@
-//! A set of keys, represented as a union of key ranges.
+//! A set of keys, represented as a union of key ranges. It holds the keys that a user may read or write, and the keys that a
+//! transaction deletes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -210,10 +210,11 @@ impl FoundKeys {
         mut should_continue: impl FnMut(usize) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<Part>, StoreError> {
-        let (mut kvs, mut next, mut limit) = (Vec::new(), self.next, request.limit);
-        let mut found = self.changes.into_iter();
-        while let Some(first) = found.next() {
-            let mut kv = first.change(&mut fetch)?.kv.clone();
+        let mut kvs = Vec::new();
+        let (mut next_key, mut limit) = (self.next, request.limit);
+        let mut changes = self.changes.into_iter();
+        while let Some(visible) = changes.next() {
+            let mut kv = visible.change(&mut fetch)?.kv.clone();
             bytes = bytes.saturating_sub(size(&kv));
             if request.keys_only {
                 drop_value(&mut kv);
@@ -221,26 +222,27 @@ impl FoundKeys {
             if !should_continue(size(&kv)) {
                 return Ok(None);
             }
-            // The part is full: the loop ends, and the next part starts just after this key.
-            if bytes == 0 && found.len() > 0 {
-                (next, found) = (
-                    Some([&kv.key, &b"\0"[..]].concat().into()),
-                    Vec::new().into_iter(),
-                );
+            let is_part_full = bytes == 0 && changes.len() > 0;
+            if is_part_full {
+                // The next part starts at the smallest key after this one.
+                next_key = Some([&kv.key, &b"\0"[..]].concat().into());
             }
             kvs.push(kv);
             limit = limit.saturating_sub(1);
+            if is_part_full {
+                break;
+            }
         }
-        let rest = next.filter(|_| request.limit <= 0 || limit > 0);
-        Ok(Some((
-            kvs,
-            rest.map(|key| RangeRequest {
+        let is_limit_reached = request.limit > 0 && limit <= 0;
+        let next_request = next_key
+            .filter(|_| !is_limit_reached)
+            .map(|key| RangeRequest {
                 key: key.into(),
                 limit,
                 revision: self.revision,
                 ..request.clone()
-            }),
-        )))
+            });
+        Ok(Some((kvs, next_request)))
     }
 
     /// Builds the response: fetches the missing changes, then filters, sorts and applies the limit.
@@ -297,8 +299,8 @@ impl FoundKeys {
             found.len().min(max_sorted_keys)
         };
         let (mut kvs, mut freed_bytes) = (Vec::with_capacity(capacity), 0);
-        for found in found {
-            let change = found.change(&mut fetch)?;
+        for visible in found {
+            let change = visible.change(&mut fetch)?;
             let mut added_bytes = 0;
             if matches_filters(&change.kv, request) {
                 let mut kv = change.kv.clone();
@@ -418,17 +420,13 @@ fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
         Ok(SortTarget::Mod) => kv.mod_revision,
         Ok(SortTarget::Key | SortTarget::Value) | Err(_) => 0,
     };
-    let (is_by_key, is_by_value) = (
-        request.sort_target == SortTarget::Key as i32,
-        request.sort_target == SortTarget::Value as i32,
-    );
-    match (is_by_key, is_by_value, descends(request)) {
-        (true, _, false) => {} // they come sorted by key
-        (true, _, true) => kvs.sort_by(|a, b| b.key.cmp(&a.key)),
-        (_, true, false) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
-        (_, true, true) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
-        (_, _, false) => kvs.sort_by_key(number),
-        (_, _, true) => kvs.sort_by_key(|kv| Reverse(number(kv))),
+    match (SortTarget::try_from(request.sort_target), descends(request)) {
+        (Ok(SortTarget::Key), false) => {} // they come sorted by key
+        (Ok(SortTarget::Key), true) => kvs.sort_by(|a, b| b.key.cmp(&a.key)),
+        (Ok(SortTarget::Value), false) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
+        (Ok(SortTarget::Value), true) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
+        (_, false) => kvs.sort_by_key(number),
+        (_, true) => kvs.sort_by_key(|kv| Reverse(number(kv))),
     }
 }
 

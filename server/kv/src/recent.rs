@@ -1,8 +1,8 @@
 //! An in-memory queue of a group's newest changes.
 //!
 //! The queue has every *unstored* change, which is one that is not yet written to the on-disk store. It also keeps some stored
-//! changes, so that watchers need not read the disk. Each change is queued with its key's previous value. A periodic pass, called
-//! *aging*, frees those previous values.
+//! changes, so that watchers need not read the disk. Each change is queued with its key's previous value. A periodic pass frees
+//! those previous values again.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -85,25 +85,22 @@ impl Recent {
     /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. A call frees only values
     /// that were already queued at the preceding call, so watchers have a full period to send them.
     pub fn release_previous_values(&mut self) {
-        let count_up_to =
-            |revision| (self.changes).partition_point(|at| at.change.revision <= revision);
-        let (first, end) = (
-            count_up_to(self.newest_at_release[0]),
-            count_up_to(self.newest_at_release[1]),
-        );
-        for (at, item) in (first..).zip(self.changes.range_mut(first..end)) {
+        let count_up_to = |revision| {
+            self.changes
+                .partition_point(|item| item.change.revision <= revision)
+        };
+        let [already_released, now_due] = self.newest_at_release;
+        let (first, end) = (count_up_to(already_released), count_up_to(now_due));
+        for (position, item) in (first..).zip(self.changes.range_mut(first..end)) {
             let bytes = item.previous.take().map_or(0, |previous| previous.bytes());
-            if at < self.stored_count {
+            if position < self.stored_count {
                 self.stored_bytes -= bytes;
             } else {
                 self.unstored_bytes -= bytes;
             }
         }
         let newest = self.changes.back().map(|newest| newest.change.revision);
-        self.newest_at_release = [
-            self.newest_at_release[1],
-            newest.unwrap_or(self.newest_at_release[1]),
-        ];
+        self.newest_at_release = [now_due, newest.unwrap_or(now_due)];
     }
 
     pub fn get(&self, revision: Revision) -> Option<&Arc<Change>> {

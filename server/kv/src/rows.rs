@@ -135,7 +135,7 @@ pub(crate) struct Summary {
     pub changes: u64,
     /// The size of the stored changes, in bytes.
     pub bytes: u64,
-    /// The latest compacted revision whose obsolete changes are all deleted ("swept").
+    /// The latest compacted revision whose obsolete changes are all deleted.
     pub swept_revision: i64,
 }
 
@@ -244,11 +244,12 @@ impl RowKind {
     pub fn is_valid(self, key: &[u8], value: &[u8], newest: i64) -> bool {
         match self {
             Self::Revision => revision_of(key).is_some_and(|revision| {
-                FIRST_REVISION < revision.main
-                    && revision.main <= newest
-                    && decode_change(&Bytes::copy_from_slice(value)).is_some_and(
-                        |(previous, kv)| previous < revision && kv.mod_revision == revision.main,
-                    )
+                let is_in_history = FIRST_REVISION < revision.main && revision.main <= newest;
+                let matches_key = |(previous, kv): (Revision, KeyValue)| {
+                    previous < revision && kv.mod_revision == revision.main
+                };
+                is_in_history
+                    && decode_change(&Bytes::copy_from_slice(value)).is_some_and(matches_key)
             }),
             Self::Setting => Setting::decode(key, value).is_some(),
         }

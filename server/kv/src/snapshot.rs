@@ -1,4 +1,5 @@
-//! The snapshot format of a group's state, with its writer and reader. The encoding of each row is defined in `rows`.
+//! The snapshot format of a group's state, with its writer and reader. The engine sends such a snapshot to a follower that is too
+//! far behind for the log. The encoding of each row is defined in `rows`.
 //!
 //! ```text
 //! state   = header | row … | end                   one stream, integers little endian
@@ -59,7 +60,7 @@ pub(crate) struct GroupView {
     end: Revision,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
-    /// Changes that compaction has dropped. The view, or `unstored`, may still have them.
+    /// The changes that a compaction has removed from the index. The view, or `unstored`, may still have them.
     obsolete_changes: Vec<Revision>,
     /// The expected sum of the hashes of all changes, without those in `obsolete_changes`.
     sum: Sum,
@@ -107,7 +108,7 @@ impl GroupView {
 
     /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
-        // A head is a stored row whose value is left out if it is long. `read_whole_change` reads that value.
+        // A head is a stored change whose value is left out if it is long.
         let stored = self.view.heads_between(first, self.end).map(|row| {
             let (revision, head) = row?;
             let substitute = self.substitutes.get(&revision).cloned();

@@ -108,8 +108,8 @@ impl Store {
 
     /// Finds the newest tree of each group, and finishes the deletions that a crash has interrupted.
     ///
-    /// A tree is deleted in two steps. It is first marked as deleted (*retired*). Its directory then becomes *trash*, and is
-    /// removed.
+    /// A tree is deleted in two steps. A marker file first makes the deletion durable. The directory is then renamed to *trash*,
+    /// and removed.
     fn open_trees(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
@@ -180,7 +180,8 @@ impl Store {
     /// Reads a stored change while a Raft entry is being applied. A partly applied entry cannot be abandoned, so transient errors
     /// are retried.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
-        (self.space).retry_transient(|| self.view(group)?.required_change(revision))
+        self.space
+            .retry_transient(|| self.view(group)?.required_change(revision))
     }
 
     /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
@@ -213,7 +214,7 @@ impl Store {
         fs::create_dir(&dir).map_err(storage_error)?;
         let tree = Tree::new(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
-        // The retry happens here, because a later call could no longer retire the older tree.
+        // The retry happens here, because a later call could no longer delete the older tree.
         self.space.retry_transient(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))

@@ -128,8 +128,7 @@ impl Writer<'_> {
         if request.prev_kv || request.ignore_value {
             let key = self.group.keys.get(&request.key);
             if let Some(live) = key.filter(|key| key.is_live()) {
-                let at = live.modified;
-                old = Some(self.group.fetch(self.store, &request.key, at)?);
+                old = Some(self.group.fetch(self.store, &request.key, live.modified)?);
             }
         }
         let new_revision = self.next_revision().main;
@@ -167,7 +166,10 @@ impl Writer<'_> {
         }
         let mut next = Some(request.key.clone());
         while let Some(first) = next {
-            let mut names = (self.group.keys.live(span.starting_at(&first)))
+            let mut names = self
+                .group
+                .keys
+                .live(span.starting_at(&first))
                 .map(|(name, _)| Bytes::copy_from_slice(name));
             let to_delete: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
             next = names.next();
@@ -212,7 +214,7 @@ impl Writer<'_> {
         }
         let found_keys = read::select(self.group, request, self.revision())?;
         let (store, id) = (self.store, self.group.id);
-        let fetch = |at| store.fetch(id, at);
+        let fetch = |revision| store.fetch(id, revision);
         let header = self.header();
         Ok(found_keys.build_response_within(&mut self.budget, request, header, fetch)?)
     }

@@ -1,9 +1,10 @@
-//! The cost of applying a request, as `machine/cost` estimates it.
+//! The cost of applying a request. `machine/cost.rs` estimates it before the request is proposed, so that an expensive request can
+//! be refused or charged to the rate limit.
 
 /// The work that applying a request takes on each replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// The number of keys and users that are visited ("looked at").
+    /// The number of keys and users that are visited.
     pub looks: u64,
     /// The number of keys that are deleted.
     pub deleted: u64,

@@ -69,7 +69,6 @@ fn find_unreadable(id: GroupId, view: &View) -> Result<Vec<(Arc<Change>, u32)>, 
     let mut found = Vec::new();
     for row in view.heads(Revision::default()) {
         let (revision, row) = row?;
-        // `read_whole_change` reads the change's long value, if it has one.
         let head = match view.read_whole_change(revision, row.clone()) {
             Ok(_) => continue,
             Err(error) if error.is_damage() => Head::decode(&row).ok_or(error)?,

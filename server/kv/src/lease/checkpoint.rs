@@ -3,9 +3,9 @@
 //! A lease's *age* is the time since its last renewal. The leader logs a checkpoint with a lower bound for each age, and a later
 //! leader continues from there. Without a checkpoint, leases get more time, never less.
 //!
-//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version that
-//! does not know these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state, and is left
-//! out of snapshots and of the state's checksum.
+//! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version
+//! that does not know these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state, and is
+//! left out of snapshots and of the state's checksum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -98,7 +98,9 @@ impl LeaseCheckpoint {
 
     /// Returns the age of a lease whose last renewal is the entry `renewal_index`, or `None` if that entry is newer than all buckets.
     pub fn age(&self, renewal_index: Index) -> Option<Duration> {
-        let covering = self.buckets.partition_point(|m| m.index >= renewal_index.0);
+        let covering = self
+            .buckets
+            .partition_point(|bucket| bucket.index >= renewal_index.0);
         let bucket = self.buckets[..covering].last()?;
         Some(Duration::from_millis(bucket.age_millis))
     }

@@ -1,7 +1,10 @@
 //! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 //!
-//! Each group has a *slot*, which holds its in-memory state and its locks. The group's *index* (its map of keys) is loaded on
-//! demand, and `read_without_index` avoids loading it. A method whose name ends in `_now` never blocks.
+//! The service calls these methods before it serves or proposes a request. They find the group, and evaluate its auth rules
+//! (`auth.rs`). Most of them do not load the group's *index* (its in-memory map of keys), so they leave an idle group unloaded.
+//!
+//! A group's *slot* holds its in-memory state and its locks. A method whose name ends in `_now` never blocks. The parameter `needed`
+//! is the Raft log index that the group must have applied.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
@@ -9,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
+use super::load::KeyIndex;
 use super::reads::check_applied;
 use super::{KvMachine, Memory};
 use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, TOKEN_LIFE, password};
@@ -32,12 +36,8 @@ impl KvMachine {
             return Some(Caller::default());
         }
         let slot = self.inner.find_slot(group)?;
-        slot.memory
-            .try_read()?
-            .up_to_date_group()?
-            .auth
-            .caller(credentials)
-            .ok()
+        let memory = slot.memory.try_read()?;
+        memory.up_to_date_group()?.auth.caller(credentials).ok()
     }
 
     /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: while an entry is
@@ -65,7 +65,7 @@ impl KvMachine {
         }
     }
 
-    /// Whether a group is open to everyone: its authentication is known to be disabled. Never waits.
+    /// Whether a group's authentication is known to be disabled. Never waits.
     pub(crate) fn is_auth_disabled(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -80,8 +80,12 @@ impl KvMachine {
         need: &Need,
     ) -> Result<(), KvError> {
         // The permission for a lease depends on the keys that are attached to it, so those checks need the index.
-        let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
-        let checked = self.inner.read_group(group, needs_keys, |group| {
+        let key_index = if matches!(need, Need::Lease(_) | Need::Leases) {
+            KeyIndex::Needed
+        } else {
+            KeyIndex::NotNeeded
+        };
+        let checked = self.inner.read_group(group, key_index, |group| {
             check_with_guard(group, credentials, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)
@@ -167,7 +171,7 @@ impl KvMachine {
         Ok(issued?.map_err(Refusal::from)?)
     }
 
-    /// Runs the query `query` on a group's auth rules, and returns a response header with its result. The group must have applied
+    /// Runs `query` on a group's auth rules, and returns a response header with its result. The group must have applied
     /// the entry `needed`.
     pub(crate) fn query_auth<T>(
         &self,

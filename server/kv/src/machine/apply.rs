@@ -1,11 +1,14 @@
-//! Applies committed entries to the groups' in-memory state.
+//! Applies committed entries to the groups' in-memory state. The engine calls [`KvMachine::apply`] with entries of many groups.
 //!
-//! The entries are applied in *runs*. A run is a sequence of one group's entries that is applied under a single write lock.
+//! The call splits the entries into *runs*: sequences of one group's entries that are applied under a single write lock. Each entry
+//! is then decoded, checked against alarms and permissions, and executed. `txn.rs` executes the writes of keys.
 //!
 //! An applied change is at first only in memory, where it is called *unstored*. A *checkpoint* later writes it to the on-disk
 //! store. If too much is unstored, applying waits for checkpoints.
 //!
 //! An entry that cannot be applied *halts* its group: the replica applies no further entries, and the other groups continue.
+//!
+//! A group's `Slot` holds its in-memory state and its locks.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -54,17 +57,19 @@ impl KvMachine {
     /// has those that were applied.
     pub fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
         let inner = &self.inner;
-        let (mut halted, mut budgets) = (BTreeMap::new(), BTreeMap::new());
+        let (mut halted, mut response_budgets) = (BTreeMap::new(), BTreeMap::new());
         let mut outcomes = Vec::with_capacity(entries.len());
         let by_group = entries.chunk_by(|one, next| one.0 == next.0);
         for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
-            let budget = budgets.entry(run[0].0).or_insert(MAX_RESPONSE_BYTES);
+            let (group, _) = run[0];
+            let budget = response_budgets.entry(group).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
                 // This writes checkpoints first if too much is unstored.
                 inner.limit_unstored()?;
-                let outcome_count = outcomes.len();
+                let outcomes_before = outcomes.len();
                 inner.apply_run(run, budget, &mut halted, &mut outcomes)?;
-                run = &run[outcomes.len() - outcome_count..];
+                let applied_count = outcomes.len() - outcomes_before;
+                run = &run[applied_count..];
             }
         }
         Ok(fail_discarded_groups(entries, outcomes, halted))
@@ -80,8 +85,9 @@ impl KvMachine {
         let (mut halted, mut outcomes) = (BTreeMap::new(), Vec::with_capacity(entries.len()));
         inner.wake_scheduler_if_needed();
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
-            let (id, end, mut budget) = (run[0].0, outcomes.len() + run.len(), MAX_RESPONSE_BYTES);
-            // A slot holds one group's in-memory state and its locks.
+            let (id, _) = run[0];
+            let outcomes_after_run = outcomes.len() + run.len();
+            let mut budget = MAX_RESPONSE_BYTES;
             let Some(slot) = inner
                 .find_slot(id)
                 .filter(|_| !inner.has_too_much_unstored())
@@ -111,7 +117,7 @@ impl KvMachine {
                 }
                 Ok(())
             })?;
-            if outcomes.len() < end {
+            if outcomes.len() < outcomes_after_run {
                 break;
             }
         }
@@ -198,7 +204,7 @@ impl Inner {
         })
     }
 
-    /// Calls `apply`, updates the slot's lock-free copies of the group's state, and notifies the watchers.
+    /// Calls `apply`, refreshes the slot's lock-free copies of the group's state, and notifies the watchers.
     fn apply_and_notify(
         slot: &Slot,
         mut memory: RwLockWriteGuard<'_, Memory>,
@@ -215,7 +221,6 @@ impl Inner {
             *memory = Memory::Absent; // nothing was applied
         }
         if edits(&memory) != old_edit_count {
-            // An edit counts as a use of the key index, which keeps the index in memory.
             slot.mark_index_used();
         }
         slot.refresh_copies(&memory);
@@ -231,8 +236,8 @@ impl Inner {
         let revision = group.state.revision;
         // The read lock keeps writers out. Otherwise this notification could overwrite a later one, which watchers would miss.
         let memory = RwLockWriteGuard::downgrade(memory);
-        let is_new = |published: &mut i64| std::mem::replace(published, revision) != revision;
-        slot.newest_revision.send_if_modified(is_new);
+        let set_revision = |published: &mut i64| std::mem::replace(published, revision) != revision;
+        slot.newest_revision.send_if_modified(set_revision);
         drop(memory);
     }
 
@@ -307,10 +312,10 @@ impl Inner {
         let (error, is_partly_applied) = match contain_panic(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
                 // A response that exceeds the budget is omitted. The request has still taken effect.
-                let Some(left) = writer.budget.remaining() else {
+                let Some(remaining) = writer.budget.remaining() else {
                     return Ok(result.map(|_| Response::Unanswered));
                 };
-                *budget = left;
+                *budget = remaining;
                 return Ok(result);
             }
             Ok(Err(error)) => (error.into(), writer.change_count > 0),
@@ -334,16 +339,16 @@ impl Inner {
     /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all
     /// entries, or the first one fails with [`KvError::Gap`].
     fn load_or_create(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
-        match self
+        let loaded = self
             .store
             .space
-            .retry_transient(|| self.load_index(id, memory))
-        {
+            .retry_transient(|| self.load_index(id, memory));
+        match loaded {
             Err(KvError::BeingRestored(_)) => {
                 *memory = Memory::Loaded(Group::empty(id, &self.cached));
                 Ok(())
             }
-            built => built,
+            other => other,
         }
     }
 }
@@ -475,14 +480,12 @@ impl Writer<'_> {
                 Response::DeleteRange(self.delete_range(&request)?)
             }
             Request::Txn(request) => {
-                check_txn_within(
-                    &request,
-                    if is_large {
-                        MAX_LARGE_TXN_OPS
-                    } else {
-                        MAX_TXN_OPS
-                    },
-                )?;
+                let max_ops = if is_large {
+                    MAX_LARGE_TXN_OPS
+                } else {
+                    MAX_TXN_OPS
+                };
+                check_txn_within(&request, max_ops)?;
                 Response::Txn(self.txn(&request)?)
             }
             Request::Compact(request) | Request::AutoCompact(request) => {
@@ -494,7 +497,7 @@ impl Writer<'_> {
             Request::LeaseExpire(request) => self.expire(&request)?,
             Request::Name(request) => self.rename(request)?,
             Request::Auth(request) => Response::Auth(self.change_auth(request)?),
-            // This adds the digest of this replica's state to a consistency check.
+            // The members of a group compare checksums of their states through such entries (see `compare.rs`).
             Request::Check(check) => Response::Checked(self.with_fingerprint(check)),
             Request::Alarm(request) => Response::Alarm(self.change_alarm(&request)),
         })

@@ -61,7 +61,7 @@ impl Budget {
 
     /// Returns the number of unstored bytes above which checkpoints begin.
     ///
-    /// A checkpoint costs nine disk syncs, so the threshold grows with the number of groups that have unstored changes.
+    /// A checkpoint costs nine disk syncs, so the threshold grows with `written_groups`, the number of groups with unstored changes.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }

@@ -1,10 +1,17 @@
-//! Writes checkpoints. A group applies its entries in memory, where the changes are *unstored*. A checkpoint writes all unstored
-//! changes of one group to the on-disk store, as one atomic batch.
+//! Writes checkpoints, which make a group's applied entries durable in the on-disk store.
 //!
-//! The batch is collected under the group's lock, so it never holds a partly applied entry. It is written without that lock.
-//! Both the group's in-memory state and its locks are in the group's [`Slot`].
+//! A group applies its entries in memory only, and the resulting changes are *unstored*. A checkpoint frees their memory, and
+//! shortens the replay of the Raft log after a restart. It has three steps:
 //!
-//! `docs/internals/store.md#checkpoints` lists what causes a checkpoint, and which thread writes it.
+//! 1. Under the group's lock, everything unstored is collected into a [`Delta`], which thus never has a partly applied entry.
+//! 2. Without that lock, the delta is written as one atomic batch. The group keeps applying entries meanwhile.
+//! 3. Under the lock again, the delta is marked as stored. After a failure it stays unstored, and the next checkpoint writes it.
+//!
+//! The background scheduler starts most checkpoints. The engine requests others, and the thread that applies entries writes them
+//! itself when too much is unstored. `docs/internals/store.md#checkpoints` lists all causes.
+//!
+//! A group's [`Slot`] holds its in-memory state and its locks. A [`LeaseCheckpoint`] is a different kind of checkpoint: a log entry
+//! with the ages of a group's leases.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,7 +21,7 @@ use multiraft_engine::types::{GroupId, Index};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-use super::load::MAX_INLINE_LOAD_ROWS;
+use super::load::{KeyIndex, MAX_INLINE_LOAD_ROWS};
 use super::{Inner, KvMachine, Memory, Slot, jobs};
 use crate::change::Change;
 use crate::error::{KvError, StoreError};
@@ -28,7 +35,7 @@ use crate::store::Batch;
 const MAX_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start replays the remaining entries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The number of small groups that a stopping node stores. A node with few groups thus leaves nothing to replay.
+/// The number of small groups for which a stopping node writes a checkpoint. A node with few groups thus has nothing to replay.
 const MAX_SMALL_GROUPS_AT_STOP: usize = 32;
 /// The size up to which a group counts as small; see [`KvMachine::small_group_bytes`].
 const SMALL_GROUP_BYTES: u64 = 1 << 20;
@@ -37,60 +44,68 @@ const SMALL_GROUP_BYTES: u64 = 1 << 20;
 struct Delta {
     /// The row with the group's applied index, revisions, checksums and totals.
     summary: Summary,
-    /// The group's count of edits when the delta was taken. An edit is any change of state other than a higher applied index.
-    edits: u64,
+    /// The number of the group's edits that this delta covers. An edit is any change of state other than a higher applied index.
+    edit_count: u64,
     /// The changes of keys, in the order of their revisions.
     changes: Vec<Arc<Change>>,
     /// The changed rows that are not keys, such as leases and users. A value of `None` deletes its row.
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// The changes that a compaction has made obsolete, whose rows are deleted.
+    /// The changes that a compaction has made obsolete. Their rows are deleted.
     obsolete_changes: Vec<ObsoleteChange>,
-    /// The ages of the leases as the leader last logged them, if they are not stored yet. The next leader continues from these
-    /// ages.
-    leases: Option<LeaseCheckpoint>,
+    /// The last logged ages of the leases, if they are not stored yet.
+    lease_checkpoint: Option<LeaseCheckpoint>,
 }
 
 impl Delta {
     /// Collects a group's unstored state. Returns `None` if there is nothing to write.
     fn take(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
-        (applied > Index::ZERO && group.unstored.has_any(applied)).then(|| Self {
+        let has_unstored_state = applied > Index::ZERO && group.unstored.has_any(applied);
+        has_unstored_state.then(|| Self {
             summary: group.summary(),
-            edits: group.unstored.edits(),
+            edit_count: group.unstored.edits(),
             changes: group.recent.unstored().cloned().collect(),
             settings: group.settings.take_unstored(),
             obsolete_changes: group.obsolete_changes.clone(),
-            leases: group.leases.clock.take_unstored(),
+            lease_checkpoint: group.leases.clock.take_unstored(),
         })
     }
 
-    /// Writes the batch. Changes and deletions are merged by revision on the fly, because a sorted copy of both would take half
-    /// as much memory as the changes.
+    /// Writes the delta as one batch.
+    ///
+    /// The store needs the rows in revision order, so the new and the obsolete changes are interleaved while they are written.
+    /// A sorted copy of both lists would take half as much memory as the changes themselves.
     fn write(&mut self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
         self.obsolete_changes
-            .sort_unstable_by_key(|change| change.revision);
-        // A change that was dropped before it was ever stored gets only a deletion.
-        let puts = self.changes.iter().filter(|change| {
-            let found =
-                (self.obsolete_changes).binary_search_by_key(&change.revision, |it| it.revision);
-            found.is_err()
-        });
-        let bytes = puts.clone().map(|change| change.row().len() as u64);
-        inner.store.write(id, bytes.sum(), |batch: &mut Batch<'_>| {
-            let mut deletions = self.obsolete_changes.iter().peekable();
-            for change in puts.clone() {
-                while let Some(obsolete_changes) =
-                    deletions.next_if(|it| it.revision < change.revision)
+            .sort_unstable_by_key(|obsolete| obsolete.revision);
+        let is_obsolete = |change: &Change| {
+            self.obsolete_changes
+                .binary_search_by_key(&change.revision, |obsolete| obsolete.revision)
+                .is_ok()
+        };
+        // A change that became obsolete before it was ever stored is not written.
+        let to_write = self.changes.iter().filter(|change| !is_obsolete(change));
+        let bytes = to_write
+            .clone()
+            .map(|change| change.row().len() as u64)
+            .sum();
+        inner.store.write(id, bytes, |batch: &mut Batch<'_>| {
+            let mut to_delete = self.obsolete_changes.iter().peekable();
+            for change in to_write {
+                while let Some(obsolete) =
+                    to_delete.next_if(|obsolete| obsolete.revision < change.revision)
                 {
-                    batch.remove_change(*obsolete_changes)?;
+                    batch.remove_change(*obsolete)?;
                 }
                 batch.put_change(change.revision, change.row())?;
             }
-            deletions.try_for_each(|obsolete_changes| batch.remove_change(*obsolete_changes))?;
+            for obsolete in to_delete {
+                batch.remove_change(*obsolete)?;
+            }
             for (key, value) in &self.settings {
                 batch.put_setting(key, value.as_deref())?;
             }
-            if let Some(checkpoint) = &self.leases {
+            if let Some(checkpoint) = &self.lease_checkpoint {
                 batch.put_lease_checkpoint(checkpoint)?;
             }
             batch.put_summary(self.summary)
@@ -98,20 +113,23 @@ impl Delta {
     }
 
     /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
-    fn on_stored(&self, group: &mut Group, recent_bytes: usize) {
+    fn mark_stored(&self, group: &mut Group, recent_bytes: usize) {
+        // Changes that became obsolete during the write stay in the list, for the next checkpoint.
         group.obsolete_changes = group
             .obsolete_changes
             .split_off(self.obsolete_changes.len());
         group.recent.on_stored(self.changes.len());
         group.recent.trim(recent_bytes);
-        (group.unstored).on_stored(self.edits, self.summary.state.applied);
+        group
+            .unstored
+            .on_stored(self.edit_count, self.summary.state.applied);
     }
 
     /// Marks the settings and the lease checkpoint as unstored again, after a failed write.
     fn mark_unstored(self, group: &mut Group) {
         let keys = self.settings.into_iter().map(|(key, _)| key);
         group.settings.mark_unstored(keys);
-        if self.leases.is_some() {
+        if self.lease_checkpoint.is_some() {
             group.leases.clock.mark_unstored();
         }
     }
@@ -140,8 +158,8 @@ impl KvMachine {
     /// of disk space or file descriptors.
     pub(crate) fn flush_group(&self, id: GroupId) -> Result<bool, KvError> {
         match self.inner.checkpoint(id) {
+            // `applied` fails if the checkpoint has found damage.
             Ok(()) => Ok(self.applied(id).is_ok()),
-            // `is_retryable` is true for a transient error.
             Err(error) if error.is_retryable() => Ok(false),
             Err(error) => Err(error.into()),
         }
@@ -149,13 +167,13 @@ impl KvMachine {
 
     /// Writes checkpoints before a shutdown, for these groups:
     /// - large groups, which would be slow to load for a replay;
-    /// - groups with urgent edits, which affect access to the group;
+    /// - groups with urgent edits, such as a change of permissions, which must be in force before the log is replayed;
     /// - a few small groups. The others are skipped, because replaying their logs costs less than the syncs of their checkpoints.
     ///
-    /// An election alone causes no checkpoint.
+    /// A group that has only advanced its applied index, as after an election, gets no checkpoint.
     pub(crate) fn checkpoint_before_stop(&self) -> Result<(), KvError> {
         let (inner, started_at) = (&self.inner, Instant::now());
-        let (mut to_store, mut small) = (Vec::new(), Vec::new());
+        let (mut to_store, mut small_groups) = (Vec::new(), Vec::new());
         for (id, slot) in inner.all_slots() {
             slot.with_group_mut(|group| {
                 let is_large = group.keys.changes() > MAX_INLINE_LOAD_ROWS
@@ -163,11 +181,11 @@ impl KvMachine {
                 if group.unstored.is_urgent() || (is_large && group.unstored.has_edits()) {
                     to_store.push(id);
                 } else if group.unstored.has_edits() {
-                    small.push(id);
+                    small_groups.push(id);
                 }
             });
         }
-        to_store.extend(small.into_iter().take(MAX_SMALL_GROUPS_AT_STOP));
+        to_store.extend(small_groups.into_iter().take(MAX_SMALL_GROUPS_AT_STOP));
         let flush = |id| {
             let has_time = started_at.elapsed() < STOP_TIMEOUT;
             if has_time {
@@ -179,8 +197,8 @@ impl KvMachine {
         Ok(jobs::for_each(&to_store, flush)?)
     }
 
-    /// Returns the size below which syncs dominate the time of a checkpoint or a snapshot. Dozens of such groups are in memory at
-    /// once, so the size is lower on a small node.
+    /// Returns the size up to which a group counts as small: its checkpoint or snapshot spends most of its time on syncs. The engine
+    /// handles dozens of small groups in memory at once, so the size is lower on a node with little memory.
     pub(crate) fn small_group_bytes(&self) -> u64 {
         SMALL_GROUP_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
@@ -198,8 +216,10 @@ impl Inner {
         };
         match self.write_delta(id, &mut delta) {
             Ok(()) => {
+                // The loaded groups share the memory for the stored changes that watchers may still read.
                 let share = self.budget.recent / self.scheduler.loaded_groups().max(1);
-                slot.with_group_mut(|group| delta.on_stored(group, share.min(MAX_RECENT_BYTES)));
+                let recent_bytes = share.min(MAX_RECENT_BYTES);
+                slot.with_group_mut(|group| delta.mark_stored(group, recent_bytes));
                 Ok(())
             }
             Err(error) => {
@@ -217,40 +237,45 @@ impl Inner {
         };
         let written = self.write_delta(group.id, &mut delta);
         match written {
-            Ok(()) => delta.on_stored(group, 0),
+            Ok(()) => delta.mark_stored(group, 0),
             Err(_) => delta.mark_unstored(group),
         }
         written
     }
 
-    /// Works like [`Self::read_group`], for a `view` function that captures the group's state for a snapshot or backup. The
-    /// captured state keeps the group's unstored changes in memory until the snapshot or backup is written.
+    /// Runs `capture` on a group under its lock, to take the state for a snapshot or backup. The captured state keeps the group's
+    /// unstored changes in memory until the snapshot or backup is written.
     ///
-    /// If those changes alone exceed the memory budget of all groups, they are stored first. Otherwise: 1. a backup keeps the
-    /// changes of a large deletion in memory; 2. a checkpoint stores them, so the next large deletion is admitted; 3. the node runs
-    /// out of memory, and the kernel kills it.
+    /// If those changes alone exceed the memory budget of all groups, a checkpoint stores them first. Otherwise: 1. a backup keeps
+    /// the changes of a large deletion in memory; 2. a later checkpoint stores them, so the next large deletion is admitted; 3. the
+    /// node runs out of memory, and the kernel kills it.
     pub(super) fn capture_state<T>(
         &self,
         id: GroupId,
-        needs_keys: bool,
-        view: impl Fn(&Group) -> T,
+        key_index: KeyIndex,
+        capture: impl Fn(&Group) -> T,
     ) -> Result<T, KvError> {
-        let is_small = |group: &Group| group.recent.unstored_bytes() <= self.budget.unstored;
-        if let Some(view) = self.read_group(id, needs_keys, |it| is_small(it).then(|| view(it)))? {
-            return Ok(view);
+        let fits_budget = |group: &Group| group.recent.unstored_bytes() <= self.budget.unstored;
+        let capture_if_it_fits = |group: &Group| fits_budget(group).then(|| capture(group));
+        if let Some(captured) = self.read_group(id, key_index, capture_if_it_fits)? {
+            return Ok(captured);
         }
-        let stored = self.find_slot(id).and_then(|slot| {
+        let captured_after_checkpoint = self.find_slot(id).and_then(|slot| {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
             self.with_loaded_group(id, |group| {
-                if !is_small(group)
+                if !fits_budget(group)
                     && let Err(error) = self.checkpoint_locked(group)
                 {
                     tracing::debug!(group = %id, %error, "a view keeps unstored changes");
                 }
-                view(group)
+                capture(group)
             })
         });
-        stored.map_or_else(|| self.read_group(id, needs_keys, view), Ok)
+        match captured_after_checkpoint {
+            Some(captured) => Ok(captured),
+            // The group was unloaded or removed meanwhile.
+            None => self.read_group(id, key_index, capture),
+        }
     }
 
     /// Writes a delta, and records the duration and whether the disk was full.
@@ -258,13 +283,15 @@ impl Inner {
         let started_at = Instant::now();
         let written = delta.write(self, id);
         let written = written.map_err(|error| self.store.device().classify_error(id, error));
-        (self.checkpoint_seconds).observe(started_at.elapsed().as_secs_f64());
-        (self.store.space).record_write(matches!(written, Err(StoreError::Full)));
+        self.checkpoint_seconds
+            .observe(started_at.elapsed().as_secs_f64());
+        let is_disk_full = matches!(written, Err(StoreError::Full));
+        self.store.space.record_write(is_disk_full);
         written
     }
 
-    /// Wakes the scheduler, which starts checkpoints and trims caches, if unstored changes or cached values take too much memory to
-    /// wait for its next round.
+    /// Wakes the scheduler early if unstored changes or cached values take too much memory. It then starts checkpoints and evicts
+    /// values.
     pub(super) fn wake_scheduler_if_needed(&self) {
         let threshold = self.scheduler.checkpoint_threshold();
         // An excess of up to an eighth can wait.
@@ -277,10 +304,10 @@ impl Inner {
 
     /// Whether the unstored changes take so much memory that no further entries may be applied.
     pub(super) fn has_too_much_unstored(&self) -> bool {
-        self.unstored_bytes.load(Ordering::Relaxed)
-            > self
-                .budget
-                .apply_limit(self.scheduler.checkpoint_threshold())
+        let limit = self
+            .budget
+            .apply_limit(self.scheduler.checkpoint_threshold());
+        self.unstored_bytes.load(Ordering::Relaxed) > limit
     }
 
     /// Writes checkpoints on the thread that applies entries, until the unstored changes fit their limit. The largest group is
@@ -292,7 +319,9 @@ impl Inner {
                 let slots = self.all_slots().into_iter();
                 let largest =
                     slots.max_by_key(|(_, slot)| slot.unstored_bytes.load(Ordering::Relaxed));
-                largest.map_or(Ok(()), |(id, _)| self.checkpoint(id))?;
+                if let Some((id, _)) = largest {
+                    self.checkpoint(id)?;
+                }
             }
             Ok(())
         })

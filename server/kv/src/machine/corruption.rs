@@ -3,6 +3,8 @@
 //! The members of a group compare their states through log entries, called *checks* (see `compare.rs`). One check begins a
 //! comparison, and in later checks each member reports a hash of its state at that entry. In a comparison of *digests* (the
 //! checksums over all rows of a group), that hash is called the member's *fingerprint*.
+//!
+//! The methods that never wait read flags in the group's *slot*, which keeps copies of the group's state outside its lock.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -70,7 +72,6 @@ impl KvMachine {
     /// Returns the groups that were opened, restored or changed since their last comparison of digests, or in which a member has
     /// the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
-        // A slot holds one group's in-memory state and its locks.
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
             slot.needs_comparison.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
@@ -142,7 +143,8 @@ impl Writer<'_> {
 
     /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
-        let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt_members);
+        let member_id = request.member_id;
+        let corrupt = &mut self.group.corrupt_members;
         let is_changed = match AlarmAction::try_from(request.action) {
             _ if request.alarm != AlarmType::Corrupt as i32 => false,
             Ok(AlarmAction::Activate) => corrupt.insert(member_id),

@@ -45,6 +45,8 @@ const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 const KEY_COPIES: u64 = 3;
 /// The maximum number of steps of a non-blocking count.
 const MAX_NONBLOCKING_STEPS: usize = 6;
+/// A read at this revision sees the newest state.
+const NEWEST_REVISION: i64 = i64::MAX;
 
 /// The parts of a request whose cost depends on its group's state: key ranges, leases, and changes of users or roles.
 #[derive(Debug, Clone, Default)]
@@ -62,7 +64,7 @@ pub struct Reach {
 struct Range {
     key: Bytes,
     end: Bytes,
-    /// The revision that is read. `i64::MAX` means the newest one.
+    /// The revision that is read, or [`NEWEST_REVISION`].
     at: i64,
     usage: KeyUse,
 }
@@ -112,7 +114,7 @@ impl KvMachine {
         self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log (see `read_only_txn`). Only key visits
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only key visits
     /// count, because fetching its values blocks no other request, and its thread time is charged separately.
     pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
@@ -162,7 +164,9 @@ impl KvMachine {
     /// Works like [`Self::work`], but never blocks: returns `None` if it would have to wait, or would take long.
     pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
         // A change of users or roles visits all users in one step, which may take long.
-        reach.auth_change.is_none().then_some(())?;
+        if reach.auth_change.is_some() {
+            return None;
+        }
         let slot = self.inner.find_slot(id)?;
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
             return None;
@@ -180,14 +184,14 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries ("multiplies" them). The amount then depends on the requests that
+    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that
     /// are applied before it.
     pub(crate) fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
 
     fn add(&mut self, key: &Bytes, end: &Bytes, usage: KeyUse) {
-        self.add_at(key, end, i64::MAX, usage);
+        self.add_at(key, end, NEWEST_REVISION, usage);
     }
 
     fn add_at(&mut self, key: &Bytes, end: &Bytes, at: i64, usage: KeyUse) {
@@ -232,8 +236,12 @@ impl Reach {
             Ok(limit @ 1..) => KeyUse::Return(limit),
             Ok(0) | Err(_) => KeyUse::Return(u64::MAX),
         };
-        let at = Some(range.revision).filter(|at| *at > 0);
-        self.add_at(&range.key, &range.range_end, at.unwrap_or(i64::MAX), usage);
+        let at = if range.revision > 0 {
+            range.revision
+        } else {
+            NEWEST_REVISION
+        };
+        self.add_at(&range.key, &range.range_end, at, usage);
     }
 
     /// Adds a transaction's comparisons, both its branches, and all nested transactions.
@@ -381,12 +389,15 @@ impl WorkCounter {
     /// Refuses the request if the totals so far exceed a limit.
     fn check(&self, budget: Budget) -> Result<(), Refusal> {
         let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
-        if self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {
-            Err(Refusal::TooManyOps)
-        } else if deleted > budget.deleted_keys
+        let deletion_memory = deleted * DELETED_KEY_BYTES + key_bytes * KEY_COPIES;
+        let reads_too_much =
+            self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64;
+        let deletes_too_much = deleted > budget.deleted_keys
             || key_bytes > budget.deleted_keys * SHORT_KEY_BYTES
-            || deleted * DELETED_KEY_BYTES + key_bytes * KEY_COPIES > budget.deletion_bytes
-        {
+            || deletion_memory > budget.deletion_bytes;
+        if reads_too_much {
+            Err(Refusal::TooManyOps)
+        } else if deletes_too_much {
             Err(Refusal::TooManyKeys)
         } else if self.work.copied_bytes > MAX_COPIED_BYTES {
             Err(Refusal::TooLarge)

@@ -1,4 +1,4 @@
-//! The statistics ("figures") of one group, for its metrics page.
+//! Collects the statistics of one group for its metrics page: operation counters, the number of keys, and the range of revisions.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

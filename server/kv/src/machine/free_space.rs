@@ -1,4 +1,5 @@
-//! Reports the free space and the failures of the disk that holds the store. In method names, "room" is free disk space.
+//! Reports the free space ("room") and the failures of the disk that holds the store. The node uses these reports to refuse writes
+//! before the disk is completely full, and to move leadership away from a failing disk.
 //!
 //! As the disk fills, writes are refused in this order:
 //! 1. requests that add data ([`KvMachine::lacks_room_to_grow`]);
@@ -19,8 +20,8 @@ use super::KvMachine;
 use crate::error::KvError;
 
 impl KvMachine {
-    /// Returns the bookkeeping ("account") of the free space on the store's file system. Each [`Priority`] of writes must leave a
-    /// different amount free.
+    /// Returns the tracker of the free space on the store's file system. Each [`Priority`] of writes must leave a different amount
+    /// free.
     #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.inner.store.space.account
@@ -82,7 +83,7 @@ impl KvMachine {
         device.record_leaders(Instant::now(), other_leader)
     }
 
-    /// Whether the disk returns errors, or its reads take too long. [`Self::refresh_disk_state`] detects its recovery.
+    /// Whether the disk returns errors, or its reads take too long. `refresh_disk_state` detects its recovery.
     #[doc(hidden)]
     pub fn has_failing_disk(&self) -> bool {
         self.inner.store.device().is_failing()
@@ -102,7 +103,7 @@ impl KvMachine {
         Ok(space.retry_while_full(|| space.check_reserve())?)
     }
 
-    /// Sleeps before a retry. Returns false if the node is stopping.
+    /// Returns false if the node is stopping.
     pub(crate) fn sleep_before_retry(&self) -> bool {
         self.inner.store.space.sleep_before_retry()
     }

@@ -4,6 +4,8 @@
 //! 1. A *sweep* removes the obsolete changes from the group's in-memory key index.
 //! 2. A *checkpoint* (a write to the on-disk store) deletes their rows.
 //! 3. A merge of the store's files frees the disk space.
+//!
+//! The scheduler runs these steps in the background. A client's request to defragment runs them at once.
 
 use multiraft_engine::types::GroupId;
 
@@ -42,13 +44,13 @@ impl Inner {
         // The store is cleaned even after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed.
         //
         // A group's instance id changes when a snapshot replaces its state. It is `None` while the group is not open.
-        let instance_id = |slot: &Slot| {
+        let instance_id_of = |slot: &Slot| {
             slot.memory
                 .read()
                 .opened_group()
                 .map(|group| group.instance_id)
         };
-        let old_instance_id = instance_id(slot);
+        let old_instance_id = instance_id_of(slot);
         let collected = self.store.collect_garbage(id, effort);
         if !self.is_loaded(id) {
             self.store.close(id);
@@ -59,7 +61,7 @@ impl Inner {
                 return Err(error.into());
             }
             // If the instance has changed, the error belongs to files that were replaced meanwhile.
-            if instance_id(slot) == old_instance_id {
+            if instance_id_of(slot) == old_instance_id {
                 halt_if_damaged(id, slot, error)?;
             }
         }
@@ -74,14 +76,13 @@ impl Inner {
             .opened_group()
             .map(|group| group.state.compacted);
         loop {
-            let needs_sweep =
+            let is_unswept =
                 |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
-            // `obsolete_changes` counts the changes that have left the index, and whose rows are still in the store.
-            let (needs_sweep, obsolete_changes) = match slot.memory.read().opened_group() {
-                Some(group) => (needs_sweep(group), group.obsolete_changes.len()),
+            let (needs_sweep, rows_to_delete) = match slot.memory.read().opened_group() {
+                Some(group) => (is_unswept(group), group.obsolete_changes.len()),
                 None => return Ok(()),
             };
-            if obsolete_changes >= MAX_OBSOLETE_CHANGES || (!needs_sweep && obsolete_changes > 0) {
+            if rows_to_delete >= MAX_OBSOLETE_CHANGES || (!needs_sweep && rows_to_delete > 0) {
                 self.checkpoint(id)?;
             }
             if !needs_sweep || self.store.space.is_stopping() {

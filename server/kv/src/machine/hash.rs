@@ -77,22 +77,22 @@ impl KvMachine {
             let (state, header) = self
                 .inner
                 .read_with_index(id, |group| (group.state, group.header()))?;
-            let at = match revision {
+            let last = match revision {
                 i64::MIN..=0 => state.revision,
-                at if at > state.revision => return Err(Refusal::FutureRevision.into()),
-                at if at < state.compacted => return Err(Refusal::Compacted.into()),
-                at => at,
+                _ if revision > state.revision => return Err(Refusal::FutureRevision.into()),
+                _ if revision < state.compacted => return Err(Refusal::Compacted.into()),
+                _ => revision,
             };
-            let all = Part {
+            let whole_history = Part {
                 first: 0,
-                last: at,
+                last,
                 compacted: state.compacted,
             };
             // If the group was compacted or replaced meanwhile, the loop starts again.
-            if let Some(hash) = self.hash_of(id, all)? {
+            if let Some(hash) = self.hash_of(id, whole_history)? {
                 return Ok(Hash {
                     hash,
-                    revision: at,
+                    revision: last,
                     compacted: state.compacted,
                     header,
                 });
@@ -158,12 +158,12 @@ impl KvMachine {
             let last = newest.revision.main;
             bytes = batch
                 .iter()
-                .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
+                .fold(bytes, |sum, change| sum.saturating_add(change.bytes()));
             if !self.hash_visible_changes(id, part, history.instance_id, &batch, &mut hasher)? {
                 return Ok(None);
             }
             let continues_revision = |next: &Result<Arc<Change>, _>| {
-                (next.as_ref()).is_ok_and(|next| next.revision.main == last)
+                next.as_ref().is_ok_and(|next| next.revision.main == last)
             };
             if bytes >= max_bytes && !changes.peek().is_some_and(continues_revision) {
                 return Ok(Some((hasher.finalize(), last)));
@@ -181,7 +181,9 @@ impl KvMachine {
             }
             Ok(Some(HistoryView {
                 view: self.inner.store.view(id)?,
-                unstored: (group.recent.unstored())
+                unstored: group
+                    .recent
+                    .unstored()
                     .filter(|change| change.revision.main >= part.first)
                     .cloned()
                     .collect(),

@@ -1,7 +1,13 @@
 //! Serves watchers, which read the changes of a group from a given revision on.
 //!
-//! Recent changes come from memory, and older ones from the store. A method whose name ends in `_now` reads only memory, and never
-//! blocks.
+//! The machine keeps no list of watchers. Each watcher subscribes to the group's newest revision, and asks for the next batch of
+//! changes when that revision rises. Recent changes come from memory, and older ones from the store. A method whose name ends in
+//! `_now` reads only memory, and never blocks.
+//!
+//! A *new* watcher fails if its start revision is compacted. An *existing* watcher, which has received all earlier changes, still
+//! gets compacted changes as long as they are in memory.
+//!
+//! A group's *slot* holds its in-memory state and its locks.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -38,9 +44,15 @@ pub struct CompactedAt(
 
 type ChangesResult = Result<Changes, CompactedAt>;
 
+/// Either a result that was found in memory, or the view of the store from which it must be read.
+enum Source<T, V> {
+    Memory(T),
+    Store(V),
+}
+
 impl KvMachine {
-    /// Subscribes to notifications ("news") of the group's changes. The value is the newest revision, and may be stale after the
-    /// group's state is discarded. The channel closes when the group is removed from this node.
+    /// Subscribes to the group's newest revision. The value may be stale after the group's state is discarded. The channel closes
+    /// when the group is removed from this node.
     pub(crate) fn subscribe_to_revisions(&self, group: GroupId) -> watch::Receiver<i64> {
         self.inner
             .find_or_create_slot(group)
@@ -56,7 +68,6 @@ impl KvMachine {
     }
 
     /// Works like [`Self::revision`], but never waits: returns `None` while the group is being changed or loaded.
-    // A slot holds one group's state in memory.
     pub fn revision_now(&self, id: GroupId) -> Option<i64> {
         let slot = self.inner.find_slot(id)?;
         Some(slot.memory.try_read()?.up_to_date_group()?.state.revision)
@@ -70,8 +81,7 @@ impl KvMachine {
         })
     }
 
-    /// Works like [`Self::changes_now`], for an existing watcher: one that has received all changes before `from`. That watcher
-    /// also gets changes that were compacted meanwhile, as long as they are in memory.
+    /// Works like [`Self::changes_now`], for an existing watcher.
     pub(crate) fn changes_for_existing_watcher_now(
         &self,
         id: GroupId,
@@ -102,21 +112,23 @@ impl KvMachine {
         from: i64,
         max_bytes: usize,
     ) -> Result<ChangesResult, KvError> {
-        self.changes_where(id, from, true, max_bytes, &mut |_, _, _| true)
+        let is_new = true;
+        self.changes_where(id, from, is_new, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`], for a watcher that has received all earlier changes; see [`Self::changes_for_existing_watcher_now`].
+    /// Works like [`Self::changes`], for an existing watcher.
     pub(crate) fn changes_for_existing_watcher(
         &self,
         id: GroupId,
         from: i64,
         max_bytes: usize,
     ) -> Result<ChangesResult, KvError> {
-        self.changes_where(id, from, false, max_bytes, &mut |_, _, _| true)
+        let is_new = false;
+        self.changes_where(id, from, is_new, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`] if `is_new`, and otherwise like [`Self::changes_for_existing_watcher`], but returns only the changes that `is_wanted`
-    /// accepts.
+    /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. Unless `is_new` is set, the watcher has
+    /// received all changes before `from`, and also gets compacted changes that are still in memory.
     ///
     /// `is_wanted` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
     /// rejected changes are not read.
@@ -136,14 +148,13 @@ impl KvMachine {
         let store = &self.inner.store;
         let source = self.inner.read_without_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            // `Ok` is a result from memory. `Err` is not a failure here: it holds the view of the store to read instead.
             Ok::<_, KvError>(match read_from_memory(group, from, max_bytes) {
-                Some(batch) => Ok(batch),
-                None => Err(StoredHistory::new(group, store.view(id)?)),
+                Some(batch) => Source::Memory(batch),
+                None => Source::Store(StoredHistory::new(group, store.view(id)?)),
             })
         })??;
         let stored = match source {
-            Ok(mut batch) => {
+            Source::Memory(mut batch) => {
                 if let Ok(Changes { changes, .. }) = &mut batch {
                     changes.retain(|change| {
                         is_wanted(change.revision.main, &change.kv.key, change.row().len())
@@ -151,7 +162,7 @@ impl KvMachine {
                 }
                 return Ok(batch);
             }
-            Err(stored) => stored,
+            Source::Store(stored) => stored,
         };
         let mut batch = Changes {
             changes: Vec::new(),
@@ -159,15 +170,17 @@ impl KvMachine {
         };
         let slot = self.inner.find_slot(id).ok_or(KvError::BeingRestored(id))?;
         // A batch has at least one whole revision, even if `max_bytes` is 0.
+        let max_bytes = max_bytes.max(1);
         let mut bytes = 0;
-        while batch.next < stored.end && bytes < max_bytes.max(1) {
-            // A scan is a cached list of stored changes. Each row has the start (`head`) of its change, without a long value.
+        while batch.next < stored.end && bytes < max_bytes {
+            // A scan is a list of stored changes without their long values. Lagging watchers share it.
             let scan = slot
                 .scans
                 .get_or_scan(&stored, batch.next, &self.inner.scan_budget)?;
             for row in scan.rows_from(batch.next) {
                 let revision = row.revision.main;
-                if bytes >= max_bytes.max(1) && revision >= batch.next {
+                let starts_new_revision = revision >= batch.next;
+                if bytes >= max_bytes && starts_new_revision {
                     return Ok(Ok(batch));
                 }
                 batch.next = revision + 1;
@@ -186,7 +199,8 @@ impl KvMachine {
         Ok(Ok(batch))
     }
 
-    /// Works like [`Self::previous_state`], but never waits. The outer `None` means that the caller must use [`Self::previous_state`] instead.
+    /// Works like [`Self::previous_state`], but never waits. The outer `None` means that the caller must use that method instead.
+    #[expect(clippy::option_option, reason = "the released wrapper has this type")]
     pub(crate) fn previous_state_now(
         &self,
         id: GroupId,
@@ -219,29 +233,33 @@ impl KvMachine {
         if change.is_creation() {
             return Ok(None);
         }
-        let mut predecessor = self.previous(id, change)?;
-        // A transaction may put a key and delete it again.
-        while let Some(same) = predecessor.take_if(|b| b.revision.main == change.revision.main) {
-            predecessor = self.previous(id, &same)?;
+        let mut predecessor = self.previous_change(id, change)?;
+        // A transaction may put a key and delete it again. Changes of the same transaction are skipped.
+        let is_same_txn = |other: &mut Arc<Change>| other.revision.main == change.revision.main;
+        while let Some(skipped) = predecessor.take_if(is_same_txn) {
+            predecessor = self.previous_change(id, &skipped)?;
         }
         Ok(predecessor.filter(|change| !change.is_deletion()))
     }
 
     /// Returns the previous change of the same key, from memory or else from the store.
-    fn previous(&self, id: GroupId, change: &Change) -> Result<Option<Arc<Change>>, KvError> {
-        let previous = change.previous;
-        let store = &self.inner.store;
-        // `Err` holds the view of the store to read, because the change is not in memory.
-        let found =
-            self.inner
-                .read_without_index(id, |group| match group.previous_change(change) {
-                    _ if has_no_previous(group, change) => Ok(None),
-                    Some(in_memory) => Ok(Some(Arc::clone(in_memory))),
-                    None => Err(store.view(id)),
-                })?;
-        match found {
-            Ok(predecessor) => Ok(predecessor),
-            Err(view) => Ok(view?.change(previous)?),
+    fn previous_change(
+        &self,
+        id: GroupId,
+        change: &Change,
+    ) -> Result<Option<Arc<Change>>, KvError> {
+        let source = self.inner.read_without_index(id, |group| {
+            if has_no_previous(group, change) {
+                return Source::Memory(None);
+            }
+            match group.previous_change(change) {
+                Some(predecessor) => Source::Memory(Some(Arc::clone(predecessor))),
+                None => Source::Store(self.inner.store.view(id)),
+            }
+        })?;
+        match source {
+            Source::Memory(predecessor) => Ok(predecessor),
+            Source::Store(view) => Ok(view?.change(change.previous)?),
         }
     }
 }
@@ -282,7 +300,8 @@ fn recent(group: &Group, from: i64, max_bytes: usize) -> Option<Changes> {
     }
     let mut bytes = 0;
     for change in group.recent.since(from)? {
-        if bytes >= max_bytes.max(1) && change.revision.main >= batch.next {
+        let starts_new_revision = change.revision.main >= batch.next;
+        if bytes >= max_bytes.max(1) && starts_new_revision {
             return Some(batch);
         }
         bytes += change.bytes();

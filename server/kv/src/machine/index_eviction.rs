@@ -4,9 +4,9 @@
 //! | Not evicted by a load | Reason |
 //! |---|---|
 //! | A pinned index | A request is in flight. |
-//! | A busy index: it was loaded again soon after its last eviction | Busy groups would evict each other at each request. |
+//! | A thrashing index: it was loaded again soon after its last eviction | Such groups would evict each other at each request. |
 //!
-//! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Busy indexes are
+//! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Thrashing indexes are
 //! evicted only when the node is out of memory (`footprint.rs`).
 //!
 //! A [`Slot`] holds one group's in-memory state and its locks.
@@ -19,7 +19,7 @@ use multiraft_engine::types::GroupId;
 
 use super::{Inner, KvMachine, Slot};
 
-/// A group is busy if it is loaded again within this time after its unloading.
+/// A group is thrashing if it is loaded again within this time after its unloading.
 const THRASHING_TIME: Duration = Duration::from_secs(1);
 /// The estimated memory that an index takes for each stored change. It predicts the size of an index before its load.
 const BYTES_PER_CHANGE: u64 = 260;
@@ -32,7 +32,9 @@ pub struct IndexPin(Option<Arc<Slot>>);
 impl IndexPin {
     /// Whether the index is in memory.
     pub fn is_loaded(&self) -> bool {
-        (self.0.as_ref()).is_some_and(|slot| slot.is_loaded.load(Ordering::SeqCst))
+        self.0
+            .as_ref()
+            .is_some_and(|slot| slot.is_loaded.load(Ordering::SeqCst))
     }
 }
 
@@ -54,11 +56,12 @@ impl KvMachine {
 }
 
 impl Slot {
-    /// Records that the index is about to be loaded, and updates whether the group is busy.
+    /// Records that the index is about to be loaded, and updates whether the group is thrashing.
     pub(super) fn on_load_requested(&self) {
         *self.last_used.lock() = Instant::now();
         if let Some(unloaded) = self.unloaded_at.lock().take() {
-            (self.is_thrashing).store(unloaded.elapsed() < THRASHING_TIME, Ordering::Relaxed);
+            self.is_thrashing
+                .store(unloaded.elapsed() < THRASHING_TIME, Ordering::Relaxed);
         }
     }
 
@@ -84,14 +87,13 @@ impl Inner {
     /// Whether the indexes would exceed their limit after loading another one with this number of changes.
     pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
         let new_index_bytes = changes.saturating_mul(BYTES_PER_CHANGE);
-        // `others` sums the sizes of all indexes except the largest.
-        let (mut others, mut largest) = (0, new_index_bytes);
+        let (mut total_without_largest, mut largest) = (0, new_index_bytes);
         for slot in self.slots.read().values() {
             let bytes = slot.index_bytes.load(Ordering::Relaxed) as u64;
-            others += bytes.min(largest);
+            total_without_largest += bytes.min(largest);
             largest = bytes.max(largest);
         }
-        others > self.budget.index_limit() as u64
+        total_without_largest > self.budget.index_limit() as u64
     }
 
     /// Unloads the least recently used groups until an index with this number of changes fits. The caller must hold no lock.
@@ -116,8 +118,8 @@ impl Inner {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
-            // The text is logged if the work fails.
-            self.try_background_work(*id, "an index stays in memory", |slot| {
+            let failure_message = "an index stays in memory";
+            self.try_background_work(*id, failure_message, |slot| {
                 slot.update_last_used(Instant::now());
                 // Only a group whose changes are all stored can be unloaded.
                 self.checkpoint_if_edited(*id, slot)?;

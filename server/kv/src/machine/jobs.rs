@@ -1,4 +1,7 @@
-//! A work queue of group ids for a thread pool. Each group is queued at most once.
+//! A work queue of group ids for a thread pool. The machine has one each for loading groups, writing checkpoints and collecting
+//! garbage.
+//!
+//! A job is only a group's id, and the worker finds out what the group needs. Each group is therefore queued at most once.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -86,11 +89,17 @@ pub(super) fn for_each<E: Send>(
     let next = || remaining.lock().next().copied();
     let run = || std::iter::from_fn(next).try_for_each(&work);
     std::thread::scope(|scope| {
-        let others = (1..THREADS.min(groups.len())).map(|_| scope.spawn(run));
-        let others: Vec<_> = others.collect();
-        let joined = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            (thread.join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        };
-        run().and(others.into_iter().map(joined).fold(Ok(()), Result::and))
+        // The calling thread works too, so one thread less is spawned.
+        let helpers: Vec<_> = (1..THREADS.min(groups.len()))
+            .map(|_| scope.spawn(run))
+            .collect();
+        let mut result = run();
+        for helper in helpers {
+            let helper_result = helper
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            result = result.and(helper_result);
+        }
+        result
     })
 }

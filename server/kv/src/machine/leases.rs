@@ -1,9 +1,20 @@
-//! Answers lease queries. On the leader, it also finds the expired leases and decides when to log a lease checkpoint.
+//! Answers clients' queries about leases, and expires overdue leases on the leader.
 //!
-//! A lease's *age* is the time since its last renewal, without the periods in which the group had no leader. A *lease checkpoint*
-//! is a log entry with these ages, from which the next leader continues. A *tenure* is a continuous period in which this node
-//! leads the group.
+//! A replica must not delete a lease by its own clock, because the replicas would then differ. The engine therefore calls
+//! [`KvMachine::maintain_leases`] periodically, and proposes the commands that it returns for the groups that this node leads:
+//!
+//! - An *expiry* for each lease whose age exceeds its TTL. The *age* is the time since the lease's last renewal, without the
+//!   periods in which the group had no leader.
+//! - From time to time a [`LeaseCheckpoint`], which logs the ages of all leases. The next leader continues from these ages, so an
+//!   election does not restart every TTL.
+//!
+//! The leader measures time only within its [`Tenure`], the continuous period in which it has led the group.
+//!
+//! A group's *slot* holds its in-memory state and its locks. The group's *index*, its map of keys, is loaded on demand, and also
+//! tells which keys are attached to a lease.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -22,20 +33,23 @@ use crate::lease::Lease;
 use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::lease::clock::Tenure;
 
-/// The time that clients get to reach a new leader. During this time, the leader adds the same amount to every lease's TTL.
+/// The time that clients get to reach a new leader. During this time, the leader extends every lease's TTL by this much.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// The time after which an expiry that has not been applied is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of expiries that one call proposes for each group. This gives the same rate as etcd.
 pub(super) const MAX_EXPIRIES_PER_CALL: usize = 500;
 
-/// An expiry that was proposed and may not be applied yet.
+/// An expiry that was proposed and may not be applied yet. It is remembered so that it is not proposed again at every call.
 #[derive(Debug)]
 pub(super) struct PendingExpiry {
     /// The log index of the lease's last renewal when the expiry was proposed.
-    renewed_by: u64,
-    since: Instant,
+    renewal_index: u64,
+    proposed_at: Instant,
 }
+
+/// The recently proposed expiries, by group and lease id.
+pub(super) type PendingExpiries = BTreeMap<(GroupId, i64), PendingExpiry>;
 
 /// A lease, as a client sees it.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,14 +82,14 @@ pub(super) struct LeaseWork {
 }
 
 impl KvMachine {
-    /// A lease expires this long after its TTL. The response to a renewal may therefore state the full TTL, as long as the renewal
-    /// has taken at most this time.
+    /// A lease expires this long after its TTL. The response to a renewal may therefore promise the full TTL, provided that the
+    /// renewal has taken at most this time.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
-    /// Returns the remaining time of a lease, which is zero if it does not exist. Never waits: returns `None` while the group is
-    /// being changed or loaded, or has not applied the entry `needed`.
-    pub fn lease_time_now(&self, group: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
-        let slot = self.inner.find_slot(group)?;
+    /// Returns the remaining time of the lease `id`, which is zero if it does not exist. Never waits: returns `None` while the group
+    /// is being changed or loaded, or has not applied the log index `needed`.
+    pub fn lease_time_now(&self, group_id: GroupId, needed: Index, id: i64) -> Option<LeaseTime> {
+        let slot = self.inner.find_slot(group_id)?;
         let memory = slot.memory.try_read()?;
         let group = memory.up_to_date_group()?;
         check_applied(group, needed).ok()?;
@@ -97,8 +111,10 @@ impl KvMachine {
         self.lease_while(group, needed, id, Some(&mut |_| true))
     }
 
-    /// Works like [`Self::lease`]. `should_continue` gets the size of each key before it is copied, and may cancel the read.
-    /// Without that callback the keys are omitted.
+    /// Works like [`Self::lease`], but lets the caller limit the response's memory.
+    ///
+    /// `should_continue` gets the size of each attached key before it is copied, and cancels the read by returning false. If it is
+    /// `None`, the keys are omitted.
     pub fn lease_while(
         &self,
         group: GroupId,
@@ -121,15 +137,12 @@ impl KvMachine {
                     keys.push(Bytes::copy_from_slice(key));
                 }
             }
-            let (ttl, remaining) = (lease.ttl, group.leases.remaining(lease));
-            Ok((
-                group.header(),
-                Some(LeaseInfo {
-                    ttl,
-                    remaining,
-                    keys,
-                }),
-            ))
+            let info = LeaseInfo {
+                ttl: lease.ttl,
+                remaining: group.leases.remaining(lease),
+                keys,
+            };
+            Ok((group.header(), Some(info)))
         })?
     }
 
@@ -153,27 +166,28 @@ impl KvMachine {
         group: GroupId,
         limit: usize,
     ) -> Result<Vec<(usize, i64, i64)>, KvError> {
-        let mut all: Vec<_> = self.inner.read_with_index(group, |group| {
+        let mut leases: Vec<_> = self.inner.read_with_index(group, |group| {
             group
                 .leases
                 .iter()
                 .map(|(id, lease)| (lease.keys.len(), id, lease.ttl))
                 .collect()
         })?;
-        all.sort_unstable_by(|a, b| b.cmp(a));
-        all.truncate(limit);
-        Ok(all)
+        leases.sort_unstable_by_key(|&lease| Reverse(lease));
+        leases.truncate(limit);
+        Ok(leases)
     }
 
-    /// Requests a new lease checkpoint. A snapshot does not include one, so the snapshot's receiver must get it through the log.
+    /// Makes the leader log a new lease checkpoint, after a snapshot was taken. A snapshot omits the ages of the leases, so its
+    /// receiver must get them through the log.
     pub(crate) fn request_lease_checkpoint(&self, group: GroupId) {
         if let Some(slot) = self.inner.find_slot(group) {
             slot.with_group_mut(|group| group.leases.clock.on_snapshot());
         }
     }
 
-    /// Pauses the leases of the groups that `is_paused` selects, because clients cannot reach those groups yet. Later calls are
-    /// ignored.
+    /// Sets the function that tells which groups clients cannot reach yet. The leases of those groups do not age. Only the first
+    /// call counts.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.lease_pause_filter.get_or_init(|| is_paused);
@@ -182,74 +196,78 @@ impl KvMachine {
     /// Returns the expiry and checkpoint commands that are due in the groups that this node leads. An expiry is repeated if its
     /// lease still exists after [`EXPIRY_RETRY_INTERVAL`].
     pub(crate) fn maintain_leases(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
-        // Clients cannot renew their leases while a full disk makes this node refuse requests. Restarting all tenures keeps that
-        // time from ageing the leases. `is_store_full` means that the store's last flush has failed for lack of space.
+        // Clients cannot renew their leases while a full disk makes this node refuse requests, so that time must not age them.
         if self.lacks_room() || self.is_store_full() {
-            leading.begin_anew();
+            leading.begin_anew(); // restarts the tenure in every group
         }
-        let mut all_work = self.find_lease_work(leading);
-        let is_paused = |work: &mut LeaseWork| {
-            self.inner
-                .lease_pause_filter
-                .get()
-                .is_some_and(|selects| selects(work.group))
-        };
-        for paused in all_work.extract_if(.., is_paused) {
-            // `restart` restarts the lease clock, as a new term does, so that the paused time does not age the leases.
+        let mut due_work = self.find_lease_work(leading);
+        for paused in due_work.extract_if(.., |work| self.are_leases_paused(work.group)) {
+            // Restarting the clock keeps the paused time from ageing the leases.
             if let Some(slot) = self.inner.find_slot(paused.group) {
                 slot.with_group_mut(|group| group.leases.clock.restart());
             }
         }
         let mut pending = self.inner.pending_expiries.lock();
-        pending.retain(|_, pending| pending.since.elapsed() < EXPIRY_RETRY_INTERVAL);
+        pending.retain(|_, expiry| expiry.proposed_at.elapsed() < EXPIRY_RETRY_INTERVAL);
         let mut commands = Vec::new();
-        for work in all_work {
-            let is_new = |&LeaseExpiry { id, renewed_by }: &LeaseExpiry| {
-                let proposed = pending.get(&(work.group, id));
-                let is_new = proposed.is_none_or(|proposed| proposed.renewed_by != renewed_by);
-                if is_new {
-                    let since = Instant::now();
-                    pending.insert((work.group, id), PendingExpiry { renewed_by, since });
-                }
-                is_new
-            };
-            let expiries = work
+        for work in due_work {
+            let new_expiries = work
                 .expired
                 .into_iter()
-                .filter(is_new)
-                .take(MAX_EXPIRIES_PER_CALL);
-            let expiries =
-                expiries.filter_map(|expiry| encode_command(Request::LeaseExpire(expiry)).ok());
-            let checkpoint = work.checkpoint.as_ref().map(LeaseCheckpoint::to_command);
-            commands.extend(
-                expiries
-                    .chain(checkpoint)
-                    .map(|command| (work.group, command)),
-            );
+                .filter(|expiry| mark_pending(&mut pending, work.group, expiry));
+            for expiry in new_expiries.take(MAX_EXPIRIES_PER_CALL) {
+                if let Ok(command) = encode_command(Request::LeaseExpire(expiry)) {
+                    commands.push((work.group, command));
+                }
+            }
+            if let Some(checkpoint) = work.checkpoint {
+                commands.push((work.group, checkpoint.to_command()));
+            }
         }
         commands
     }
 
-    /// Finds the work that is due in each group that this node leads. A group that is being changed or loaded waits for the next
-    /// call.
+    fn are_leases_paused(&self, group: GroupId) -> bool {
+        let filter = self.inner.lease_pause_filter.get();
+        filter.is_some_and(|is_paused| is_paused(group))
+    }
+
+    /// Finds the work that is due in each group that this node leads. It skips a group that is being changed or loaded, or in which
+    /// this member has the CORRUPT alarm.
     pub(super) fn find_lease_work(&self, leading: &Leading) -> Vec<LeaseWork> {
         let now = Instant::now();
         let slots = self.inner.all_slots().into_iter();
         let work = slots.filter_map(|(id, slot)| {
             let since = leading.since(id)?;
             let memory = slot.memory.try_read()?;
-            let group = memory.up_to_date_group();
-            let intact = group.filter(|_| !slot.is_corrupt.load(Ordering::Relaxed));
-            lease_work_in(intact?, Tenure { since, now })
+            let group = memory.up_to_date_group()?;
+            if slot.is_corrupt.load(Ordering::Relaxed) {
+                return None;
+            }
+            lease_work_in(group, Tenure { since, now })
         });
         work.collect()
     }
 }
 
+/// Records an expiry as proposed. Returns false if the same expiry is already pending.
+fn mark_pending(pending: &mut PendingExpiries, group: GroupId, expiry: &LeaseExpiry) -> bool {
+    let (lease, renewal_index) = ((group, expiry.id), expiry.renewed_by);
+    let earlier = pending.get(&lease);
+    if earlier.is_some_and(|earlier| earlier.renewal_index == renewal_index) {
+        return false;
+    }
+    let proposed = PendingExpiry {
+        renewal_index,
+        proposed_at: Instant::now(),
+    };
+    pending.insert(lease, proposed);
+    true
+}
+
 /// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
 fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
-    // Only the part of the tenure in the current term counts.
     let tenure = clock.limit_to_current_term(tenure);
     let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {
@@ -258,14 +276,17 @@ fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (mut expired, mut needs_checkpoint) = (Vec::new(), false);
     for (id, lease) in leases.iter() {
         if clock.age(lease, tenure) >= lease.ttl_duration() + expiry_margin {
-            let Index(renewed_by) = lease.renewal_index;
-            expired.push(LeaseExpiry { id, renewed_by });
+            expired.push(LeaseExpiry {
+                id,
+                renewed_by: lease.renewal_index.0,
+            });
         }
         needs_checkpoint |= clock.needs_checkpoint(lease, tenure);
     }
     let checkpoint = needs_checkpoint.then(|| {
-        let leases = leases.iter().map(|(_, lease)| lease);
-        let ages = leases.map(|lease| (lease.renewal_index, clock.age(lease, tenure)));
+        let ages = leases
+            .iter()
+            .map(|(_, lease)| (lease.renewal_index, clock.age(lease, tenure)));
         LeaseCheckpoint::new(group.state.term, ages)
     });
     (needs_checkpoint || !expired.is_empty()).then_some(LeaseWork {

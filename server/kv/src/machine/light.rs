@@ -1,4 +1,7 @@
-//! Recognises *light* entries, which touch only a few keys and need no disk access. Any thread may apply them.
+//! Recognises *light* entries, which touch only a few keys and need no disk access.
+//!
+//! The engine normally hands committed entries to a thread that may block. It can apply a light entry at once on its own thread,
+//! which saves that handover (see `KvMachine::apply_light`).
 //!
 //! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
 

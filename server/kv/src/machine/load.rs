@@ -1,14 +1,16 @@
-//! Loads a group's index of keys on demand, and unloads it when the group is idle.
+//! Loads a group's *index*, its in-memory map from keys to revisions, on demand, and unloads it when the group is idle. A node can
+//! thus hold more groups than fit into its memory.
+//!
+//! A reader that needs the index builds it from the store, and waits. The thread that applies entries (the *apply stage*) must not
+//! wait for a large index, because all groups that share the thread would wait too. It *defers* the group's entries instead:
 //!
 //! ```text
 //! entries ─▶ need no keys: applied without the index
-//!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
-//!        └─▶ many: deferred, while a loader or a reader builds the index ──────────┘
+//!        ├─▶ small group: loaded at once ─────────────────────────────────────────────▶ loaded ─▶ applied
+//!        └─▶ large group: deferred, while a loader thread or a reader builds the index ───┘
 //! ```
 //!
-//! The thread that applies entries (the *apply stage*) does not wait for a large index, because all groups that share the thread
-//! would wait too. It *defers* the group's entries instead. They are applied as soon as the index is built, and readers wait for
-//! that.
+//! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
 //! The engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true applied
 //! index, so a restart replays them. Only their responses are lost. A request therefore waits for its group to load before it is
@@ -36,6 +38,13 @@ pub(super) const MAX_INLINE_LOAD_ROWS: u64 = 2_000;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The time between two attempts to load a group while the store fails.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
+/// Whether a read needs the group's index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyIndex {
+    Needed,
+    NotNeeded,
+}
 
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
@@ -65,6 +74,26 @@ impl Deferred {
 
     fn is_empty(&self) -> bool {
         self.entries.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
+    /// are dropped, and the engine replaces the group's state.
+    fn on_load_failed(&mut self, error: &KvError) {
+        let has_deferred_entries = !self.is_empty();
+        let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
+        if has_deferred_entries && is_node_failure {
+            return;
+        }
+        self.entries = None;
+        self.bytes = 0;
+        if has_deferred_entries {
+            self.error = Some(GroupError::Damaged(error.to_string()));
+        }
+    }
+
+    /// Returns the error that has halted the group, if any.
+    pub(super) fn error(&self) -> Option<GroupError> {
+        self.error.clone()
     }
 }
 
@@ -99,7 +128,7 @@ impl Inner {
         id: GroupId,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.read_group(id, true, read)
+        self.read_group(id, KeyIndex::Needed, read)
     }
 
     /// Works like [`Self::read_with_index`], for a caller that needs no keys, not even those of leases. An idle group stays
@@ -109,28 +138,28 @@ impl Inner {
         id: GroupId,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.read_group(id, false, read)
+        self.read_group(id, KeyIndex::NotNeeded, read)
     }
 
-    /// Runs `read` on a group under its read lock. Loads the index first if `needs_keys` is set, or if deferred entries wait.
+    /// Runs `read` on a group under its read lock. Loads the index first if it is needed, or if deferred entries wait.
     pub(super) fn read_group<T>(
         &self,
         id: GroupId,
-        needs_keys: bool,
+        key_index: KeyIndex,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
+        let needs_index = key_index == KeyIndex::Needed;
         let Some(slot) = self.find_slot(id) else {
             return Ok(read(&Group::empty(id, &self.cached)));
         };
         let mut pin = None;
         loop {
-            if needs_keys {
-                // Marks the index as used, which keeps it in memory for a while.
+            if needs_index {
                 slot.mark_index_used();
             }
             match &*slot.memory.read() {
                 Memory::Loaded(group) => return Ok(read(group)),
-                Memory::Idle(group) if !needs_keys => return Ok(read(group)),
+                Memory::Idle(group) if !needs_index => return Ok(read(group)),
                 Memory::Discarded => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
                 Memory::Absent | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
@@ -152,7 +181,7 @@ impl Inner {
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
         let slot = self.find_or_create_slot(id);
         let mut stored = self.read_stored(id);
-        // Retries while the storage device fails. `sleep_before_retry` sleeps, and returns false if the node is stopping.
+        // Retries while the storage device fails, until the node stops.
         while stored.as_ref().is_err_and(StoreError::is_device_failure)
             && self.store.space.sleep_before_retry()
         {
@@ -160,7 +189,6 @@ impl Inner {
         }
         match stored {
             Ok(Some(group)) => {
-                // Makes the group's name and port known to request routing.
                 self.publish_name_and_port(&group);
                 let mut memory = slot.memory.write();
                 *memory = Memory::Idle(group);
@@ -182,15 +210,16 @@ impl Inner {
         ) {
             return Ok(());
         }
-        let checkpoint_lock = slot.checkpoint_lock.try_lock(); // waiting would break the order of locks
+        // This lock must be taken before `memory`, so waiting for it here could deadlock.
+        let checkpoint_lock = slot.checkpoint_lock.try_lock();
         memory.transition(Memory::Loading);
-        // `refresh_copies` updates the slot's copies of this state, which are read without the lock.
         slot.refresh_copies(&memory);
+        // New entries are deferred from here on.
         slot.deferred.lock().entries.get_or_insert_default();
         if let Err(error) = self.load_index(id, &mut memory) {
             slot.refresh_copies(&memory);
             let mut deferred = slot.deferred.lock();
-            deferred.fail(&error);
+            deferred.on_load_failed(&error);
             if !deferred.is_empty() {
                 self.load_jobs.add(id); // the deferred entries need a retry, even without another reader
             }
@@ -241,14 +270,15 @@ impl Inner {
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
             && !group.has_unfinished_sweep();
-        let freed = is_idle.then(|| group.unload_keys());
+        // Freeing a large index takes long, so it is dropped only after the locks are released.
+        let unloaded_index = is_idle.then(|| group.unload_keys());
         if is_idle {
             memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
         slot.refresh_copies(&memory);
         drop((memory, checkpoint_lock));
-        if freed.is_some() {
+        if unloaded_index.is_some() {
             self.store.close(id);
         }
     }
@@ -311,8 +341,10 @@ impl Inner {
         loop {
             {
                 let mut deferred = slot.deferred.lock();
-                let is_loading = deferred.entries.is_some() && (has_waited || !deferred.is_empty());
-                if is_loading && deferred.bytes < self.budget.deferred {
+                // A load that has only just begun may end soon, so the first batch waits once for the lock before it is deferred.
+                let is_loading = deferred.entries.is_some();
+                let should_defer = is_loading && (has_waited || !deferred.is_empty());
+                if should_defer && deferred.bytes < self.budget.deferred {
                     deferred.push(batch);
                     return None;
                 }
@@ -322,7 +354,7 @@ impl Inner {
                 continue;
             };
             // The number of rows that must be read to build the index.
-            let changes = match &*memory {
+            let row_count = match &*memory {
                 Memory::Idle(group) if batch.iter().any(|(_, entry)| needs_keys(group, entry)) => {
                     group.keys.changes()
                 }
@@ -338,7 +370,7 @@ impl Inner {
             if slot.deferred.lock().entries.is_some() {
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
-            } else if changes > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
+            } else if row_count > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(batch);
                 self.load_jobs.add(id);
                 return None;
@@ -357,19 +389,15 @@ impl Inner {
         if self.exceeds_index_limit(0) {
             self.load_jobs.add(id); // a loader evicts other indexes, which may need checkpoints
         }
-        !self
-            .load_index(id, memory)
-            .is_err_and(|error| is_transient(&error))
+        let loaded = self.load_index(id, memory);
+        !loaded.is_err_and(|error| is_transient(&error))
     }
 
     /// Loads a group on a background thread. Retries after an error for as long as deferred entries wait. A removed group has none.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
-        while let Err(error) = self
-            .store
-            .space
-            .retry_transient(|| self.read_with_index(id, |_| ()))
-        {
+        let load = || self.read_with_index(id, |_| ());
+        while let Err(error) = self.store.space.retry_transient(load) {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let has_deferred_entries = self
                 .find_slot(id)
@@ -381,27 +409,5 @@ impl Inner {
         }
         // Unloads other groups if the indexes now exceed their memory limit. The argument is the size of a further index to fit.
         self.evict_indexes(0);
-    }
-}
-
-impl Deferred {
-    /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
-    /// are dropped, and the engine replaces the group's state.
-    fn fail(&mut self, error: &KvError) {
-        let has_deferred_entries = !self.is_empty();
-        let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
-        if has_deferred_entries && is_node_failure {
-            return;
-        }
-        self.entries = None;
-        self.bytes = 0;
-        if has_deferred_entries {
-            self.error = Some(GroupError::Damaged(error.to_string()));
-        }
-    }
-
-    /// Returns the error that has halted the group, if any.
-    pub(super) fn error(&self) -> Option<GroupError> {
-        self.error.clone()
     }
 }

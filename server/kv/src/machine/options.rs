@@ -1,5 +1,8 @@
-//! A group's options: its dedicated port, and the alarms that its clients have raised. As in etcd, NOSPACE blocks requests that add
-//! data, and CORRUPT blocks deletions and compactions too.
+//! Applies changes of a group's options, and answers queries about them. The options are part of the replicated state:
+//!
+//! - The group's dedicated client port, if it has one.
+//! - The alarms that clients have raised. As in etcd, NOSPACE blocks requests that add data, and CORRUPT blocks deletions and
+//!   compactions too. The CORRUPT alarms that members raise themselves are in `corruption.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -29,11 +32,11 @@ impl Ports {
     pub fn update(&self, group: GroupId, port: u32) {
         let port = u16::try_from(port).ok().filter(|port| *port != 0);
         self.0.send_if_modified(|ports| {
-            // `insert` and `remove` return the old port, so subscribers are notified only of a change.
-            port != match port {
+            let old_port = match port {
                 Some(port) => ports.insert(group, port),
                 None => ports.remove(&group),
-            }
+            };
+            old_port != port
         });
     }
 }
@@ -80,9 +83,9 @@ impl Writer<'_> {
 
     /// Updates the row of the options, and requests an immediate write to the store. Default options have no row.
     pub(super) fn store_options(&mut self) {
-        let options = Some(self.group.options.clone());
-        let options = options.filter(|options| *options != GroupOptions::default());
-        let row = options.map(|options| Setting::Options(options).encode());
+        let options = &self.group.options;
+        let is_default = *options == GroupOptions::default();
+        let row = (!is_default).then(|| Setting::Options(options.clone()).encode());
         self.group.settings.put(Setting::OPTIONS_KEY.to_vec(), row);
         self.group.unstored.record_edit();
         self.group.unstored.mark_urgent();
@@ -105,7 +108,9 @@ impl Writer<'_> {
                 return Err(Refusal::TooManyAlarms);
             }
             (AlarmAction::Activate, _) => {
-                alarms.extend(existing.is_none().then_some(alarm));
+                if existing.is_none() {
+                    alarms.push(alarm);
+                }
                 Some(alarm)
             }
             (AlarmAction::Deactivate, Some(at)) => Some(alarms.remove(at)),

@@ -1,4 +1,4 @@
-//! Read-only transactions, which one replica serves without a log entry. The public API calls this "consulting".
+//! Read-only transactions, which one replica serves without a log entry.
 //!
 //! A transaction first finds its keys in the group's *index*, the in-memory map from keys to revisions. It then fetches their
 //! values from the store. Only the index lookups lock the group, so entries can be applied while values are fetched. All reads use
@@ -22,7 +22,7 @@ use crate::read::ResponseBudget;
 use crate::store::View;
 use crate::txn::{clear_term, compare_key, compares_value, metadata_comparison_holds};
 
-/// The consistency level that a read-only transaction (a "consultation") needs.
+/// The consistency level that a read-only transaction needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadConsistency {
     /// The transaction must see the newest committed state.
@@ -34,8 +34,8 @@ pub enum ReadConsistency {
 impl ReadConsistency {
     /// Classifies a transaction. Returns `None` if it may write, or has a nested transaction, which etcd also treats as a write.
     pub fn of(txn: &TxnRequest) -> Option<Self> {
-        let (mut is_serializable, mut ops) =
-            (true, txn.success.iter().chain(&txn.failure).peekable());
+        let mut is_serializable = true;
+        let mut ops = txn.success.iter().chain(&txn.failure).peekable();
         let has_ranges = ops.peek().is_some();
         for op in ops {
             let Some(Request::RequestRange(range)) = &op.request else {
@@ -171,7 +171,9 @@ impl Reader<'_> {
         let (search, view) = self.find(&request)?;
         // The store keeps each value in the change that wrote it, under that change's revision.
         let fetch = |revision| view.required_change(revision);
-        Ok((search.found_keys).all(|kv| compare_key(compare, kv), fetch)?)
+        Ok(search
+            .found_keys
+            .all(|kv| compare_key(compare, kv), fetch)?)
     }
 
     fn range(

@@ -13,6 +13,7 @@ use multiraft_engine::snapshot::SnapshotView;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
+use super::load::KeyIndex;
 use super::{Inner, KvMachine, Memory};
 use crate::auth::Credentials;
 use crate::backup::Backup;
@@ -36,10 +37,9 @@ const MAX_CACHED_VALUES: usize = 16;
 
 /// A range read in progress.
 pub(super) struct Search {
-    /// The keys found so far.
     pub found_keys: FoundKeys,
     header: ResponseHeader,
-    /// The [`Group::instance_id`] that is read. It changes if a snapshot replaces the group's state.
+    /// The [`Group::instance_id`] at the start of the search. It changes if a snapshot replaces the group's state.
     instance_id: u64,
 }
 
@@ -67,7 +67,9 @@ impl Search {
         check_applied(group, needed)?;
         if group.auth.is_enabled() {
             let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
-            let allowed = (group.auth).check_read(&caller, &request.key, &request.range_end);
+            let allowed = group
+                .auth
+                .check_read(&caller, &request.key, &request.range_end);
             allowed.map_err(Refusal::from)?;
         }
         Ok(Self::at(group, group.header(), request)?)
@@ -142,24 +144,22 @@ impl KvMachine {
         if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);
         }
+        // The bytes that were predicted above must not be reported a second time.
+        let report_growth = |_: &Change, added_bytes: usize| {
+            let already_reported = added_bytes.min(reported_bytes);
+            reported_bytes -= already_reported;
+            should_continue(added_bytes - already_reported)
+        };
         let mut fetched = Vec::new();
-        let response = found_keys.build_response_while(
-            |_, added_bytes| {
-                let already_reported = added_bytes.min(reported_bytes);
-                reported_bytes -= already_reported;
-                should_continue(added_bytes - already_reported)
-            },
-            request,
-            header,
-            |revision| {
-                let change = view.required_change(revision)?;
-                if fetched.len() <= MAX_CACHED_VALUES {
-                    fetched.push(Arc::clone(&change));
-                }
-                Ok(change)
-            },
-        )?;
-        self.cache(id, instance_id, &fetched);
+        let fetch = |revision| {
+            let change = view.required_change(revision)?;
+            if fetched.len() <= MAX_CACHED_VALUES {
+                fetched.push(Arc::clone(&change));
+            }
+            Ok(change)
+        };
+        let response = found_keys.build_response_while(report_growth, request, header, fetch)?;
+        self.cache_values(id, instance_id, &fetched);
         response.ok_or(KvError::Interrupted)
     }
 
@@ -195,7 +195,6 @@ impl KvMachine {
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
         let slot = self.inner.find_slot(id)?;
-        // Mark the index as recently used, which delays its eviction.
         slot.mark_index_used();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
@@ -226,8 +225,7 @@ impl KvMachine {
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. A client
     /// that waits for a lock checks the holder's key with it. Never waits: returns `None` while the group is being changed.
     pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
-        let slot = self.inner.find_slot(id);
-        let Some(slot) = slot else {
+        let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
         };
         match &*slot.memory.try_read()? {
@@ -241,13 +239,16 @@ impl KvMachine {
 
     /// Caches the values that a small read has fetched from the store. Large reads are not cached, so that a scan does not evict
     /// frequently read keys. `instance_id` identifies the group's memory at the time of the read.
-    fn cache(&self, id: GroupId, instance_id: u64, fetched: &[Arc<Change>]) {
+    fn cache_values(&self, id: GroupId, instance_id: u64, fetched: &[Arc<Change>]) {
         if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
         }
         let bytes = fetched.iter().map(|change| change.bytes()).sum();
         // The cache's size limit grows with the recent misses.
-        (self.inner.scheduler.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
+        self.inner
+            .scheduler
+            .missed_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
         self.inner.with_loaded_group(id, |group| {
             if group.instance_id == instance_id {
                 for change in fetched {
@@ -265,8 +266,7 @@ impl KvMachine {
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
-        // The `false` here and below means that the view does not need the index of keys.
-        self.inner.capture_state(group, false, view)?
+        self.inner.capture_state(group, KeyIndex::NotNeeded, view)?
     }
 
     /// Prepares a backup of a group as an etcd database. The group must have applied the entry `needed`. Reads the whole state,
@@ -278,10 +278,12 @@ impl KvMachine {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Backup, KvError> {
         let store = &self.inner.store;
-        let view = self.inner.capture_state(group, false, |group| {
-            check_applied(group, needed)?;
-            Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
-        })??;
+        let view = self
+            .inner
+            .capture_state(group, KeyIndex::NotNeeded, |group| {
+                check_applied(group, needed)?;
+                Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
+            })??;
         Backup::new(view, is_wanted).map_err(|error| {
             let error = error.downcast::<StoreError>();
             error.unwrap_or_else(StoreError::Directory).into()
@@ -292,7 +294,7 @@ impl KvMachine {
     /// revisions after `after` (a slice), or a full copy too. An idle group stays unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
-        self.inner.capture_state(id, false, |group| {
+        self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
             self.inner.check_not_corrupt(group)?;
             Ok(Cut::new(group, &self.inner.store, after, streams)?)
         })?
@@ -308,7 +310,7 @@ impl KvMachine {
         if cut.digest.is_some() {
             return Ok(cut);
         }
-        self.inner.capture_state(id, true, |group| {
+        self.inner.capture_state(id, KeyIndex::Needed, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)
@@ -319,13 +321,9 @@ impl KvMachine {
     /// returns `None` while the group is being changed or loaded.
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
-        Some(Version::of(
-            self.inner
-                .find_slot(id)?
-                .memory
-                .try_read()?
-                .up_to_date_group()?,
-        ))
+        let slot = self.inner.find_slot(id)?;
+        let memory = slot.memory.try_read()?;
+        Some(Version::of(memory.up_to_date_group()?))
     }
 
     /// Returns a group's newest revision, and the bytes of its history, leases, users and roles.
@@ -381,13 +379,13 @@ impl Inner {
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
         let _pin = self.pin(id);
-        let mut search = None;
+        let mut paused_search = None;
         loop {
             let step = self.read_with_index(id, |group| {
-                let previous = search
+                let resumed = paused_search
                     .take()
-                    .filter(|previous: &Search| previous.is_valid_for(group));
-                let mut search = previous.map_or_else(|| begin(group), Ok)?;
+                    .filter(|search: &Search| search.is_valid_for(group));
+                let mut search = resumed.map_or_else(|| begin(group), Ok)?;
                 let is_done = search.found_keys.advance(group, request, STEP_KEYS);
                 // The view is taken under the group's lock, so it has every change that the index has just listed.
                 let view = is_done.then(|| self.store.view(id)).transpose();
@@ -398,7 +396,7 @@ impl Inner {
                 (done, Some(view)) => return Ok((done, view)),
                 (unfinished, None) => {
                     on_step(&unfinished.found_keys)?;
-                    search = Some(unfinished);
+                    paused_search = Some(unfinished);
                 }
             }
         }

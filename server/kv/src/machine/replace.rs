@@ -46,7 +46,6 @@ impl KvMachine {
         let inner = &self.inner;
         let _guard = inner.replace_locks.lock_group(group);
         let mut reader = Reader::open(from).map_err(|error| {
-            // `is_from_newer_version` means that a later release has written the snapshot.
             if is_from_newer_version(&error) {
                 RestoreError::Group(GroupError::NewerVersion(error.to_string()))
             } else {
@@ -59,14 +58,15 @@ impl KvMachine {
         inner.store.clear(group).map_err(local_error)?;
         // The summary row holds the group's applied index, revisions, checksums and totals. Each written row is added to it.
         let mut summary = Summary::without_rows(state);
-        // The 0 is the estimated size of the batch. Only the fixed overhead of a write is reserved in advance.
-        let written = inner.store.write(group, 0, |batch| {
+        // The snapshot's size is unknown, so only the fixed overhead of a write is reserved in advance.
+        let estimated_bytes = 0;
+        let written = inner.store.write(group, estimated_bytes, |batch| {
             while let Some(row) = reader.next().map_err(Failure::Snapshot)? {
                 batch.put_row(row.kind, row.key, row.value, &mut summary)?;
             }
             Ok(batch.put_summary(summary)?)
         });
-        // `Absent` means that nothing is in memory. Unlike `Discarded`, it allows the group to be loaded.
+        // Unlike `Discarded`, this state allows the group to be loaded.
         *slot.memory.write() = Memory::Absent;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
@@ -77,7 +77,8 @@ impl KvMachine {
         inner.evict_indexes(summary.changes);
         // Loading verifies the stored rows against the snapshot's checksum. Loading here also keeps the next entry from waiting for
         // it later.
-        (inner.store.space.retry_transient(|| self.load(group))).map_err(local_error)
+        let loaded = inner.store.space.retry_transient(|| self.load(group));
+        loaded.map_err(local_error)
     }
 }
 
@@ -101,7 +102,7 @@ impl Inner {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
             let mut memory = slot.memory.write();
             let discarded = std::mem::replace(&mut *memory, Memory::Discarded);
-            // This drops the entries that waited for the group to load, and updates the slot's copies of its state.
+            // This drops the entries that waited for the group to load.
             *slot.deferred.lock() = Deferred::default();
             slot.refresh_copies(&memory);
             discarded

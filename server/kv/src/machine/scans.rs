@@ -79,7 +79,8 @@ impl StoredHistory {
 
     /// Reads about [`SCAN_BYTES`] of whole revisions, from the revision `from` on.
     fn scan(&self, from: i64, budget: &ScanBudget) -> Result<Scan, StoreError> {
-        let (mut rows, mut bytes, mut end) = (Vec::<Row>::new(), 0, self.end);
+        let mut rows = Vec::<Row>::new();
+        let (mut bytes, mut end) = (0, self.end);
         let first = Revision {
             main: from.max(0), // negative revisions do not sort as keys
             sub: 0,

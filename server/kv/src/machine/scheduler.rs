@@ -1,8 +1,8 @@
 //! The scheduler: a thread that decides which groups need background work, and queues them for two pools. It does no I/O itself.
 //!
-//! The `checkpoint_jobs` pool writes checkpoints. A checkpoint copies a group's in-memory changes ("edits") to the on-disk store. Until
-//! then, these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit, or
-//! is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
+//! The `checkpoint_jobs` pool writes checkpoints. A checkpoint copies a group's in-memory changes to the on-disk store. Until then,
+//! these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit (such as a
+//! change of permissions), or is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
 //!
 //! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* the obsolete changes out of the group's index. It also
 //! merges the group's tables on disk, and reclaims their space.
@@ -34,7 +34,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The idle time that applies instead of [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
-/// How often the data that is cached for watchers is aged. A key's previous value stays in memory for one to two of these periods.
+/// How often old data that is cached for watchers is released. A key's previous value stays in memory for one to two of these periods.
 const RELEASE_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
@@ -106,6 +106,13 @@ impl Scheduler {
 
 type Slots = [(GroupId, Arc<Slot>)];
 
+/// A group whose index is in memory.
+struct LoadedGroup {
+    id: GroupId,
+    last_used: Instant,
+    index_bytes: usize,
+}
+
 impl Inner {
     /// The main loop of the scheduler's thread.
     pub(super) fn run_scheduler(&self) {
@@ -125,7 +132,6 @@ impl Inner {
             if now >= last_release + RELEASE_PERIOD {
                 last_release = now;
                 for (_, slot) in &slots {
-                    // Free the older part of the history reads and previous values that are cached for watchers.
                     slot.scans.drop_older_half();
                     if try_test_group(slot, |group| group.recent.has_previous_values_to_free()) {
                         slot.with_group_mut(|group| group.recent.release_previous_values());
@@ -137,21 +143,21 @@ impl Inner {
 
     /// Queues checkpoints until the unstored bytes are below their threshold. The largest groups go first, as they free the most.
     fn queue_largest_checkpoints(&self, slots: &Slots) {
-        let bytes =
-            |(id, slot): &(GroupId, Arc<Slot>)| (slot.unstored_bytes.load(Ordering::Relaxed), *id);
-        let mut written: Vec<_> = slots
+        let mut with_changes: Vec<_> = slots
             .iter()
-            .map(bytes)
+            .map(|(id, slot)| (slot.unstored_bytes.load(Ordering::Relaxed), *id))
             .filter(|(bytes, _)| *bytes > 0)
             .collect();
-        let threshold = self.budget.checkpoint_threshold(written.len());
-        (self.scheduler.checkpoint_threshold).store(threshold, Ordering::Relaxed);
-        let mut total: usize = written.iter().map(|(bytes, _)| bytes).sum();
+        let threshold = self.budget.checkpoint_threshold(with_changes.len());
+        self.scheduler
+            .checkpoint_threshold
+            .store(threshold, Ordering::Relaxed);
+        let mut total: usize = with_changes.iter().map(|(bytes, _)| bytes).sum();
         if total <= threshold {
             return;
         }
-        written.sort_unstable_by_key(|&group| Reverse(group));
-        for (bytes, id) in written {
+        with_changes.sort_unstable_by_key(|&group| Reverse(group));
+        for (bytes, id) in with_changes {
             if total <= threshold {
                 break;
             }
@@ -165,30 +171,33 @@ impl Inner {
         let mut loaded = Vec::new();
         for (id, slot) in slots {
             if slot.is_loaded.load(Ordering::Relaxed) {
-                loaded.push((
-                    slot.update_last_used(now),
-                    *id,
-                    slot.index_bytes.load(Ordering::Relaxed),
-                ));
+                loaded.push(LoadedGroup {
+                    last_used: slot.update_last_used(now),
+                    id: *id,
+                    index_bytes: slot.index_bytes.load(Ordering::Relaxed),
+                });
             }
         }
-        (self.scheduler.loaded_groups).store(loaded.len(), Ordering::Relaxed);
-        loaded.sort_unstable();
-        let mut total: usize = loaded.iter().map(|(.., bytes)| bytes).sum();
-        let should_unload = |&(last_used, _, bytes): &(Instant, GroupId, usize)| {
-            let is_over_budget = total > self.budget.indexes;
-            total -= bytes;
-            now >= last_used
-                + if is_over_budget {
-                    MIN_IDLE_TIME
-                } else {
-                    IDLE_TIME
-                }
+        self.scheduler
+            .loaded_groups
+            .store(loaded.len(), Ordering::Relaxed);
+        loaded.sort_unstable_by_key(|group| (group.last_used, group.id));
+        let mut total_bytes: usize = loaded.iter().map(|group| group.index_bytes).sum();
+        let should_unload = |group: &LoadedGroup| {
+            let is_over_budget = total_bytes > self.budget.indexes;
+            let idle_time = if is_over_budget {
+                MIN_IDLE_TIME
+            } else {
+                IDLE_TIME
+            };
+            total_bytes -= group.index_bytes;
+            now >= group.last_used + idle_time
         };
         let to_unload: Vec<_> = loaded.into_iter().take_while(should_unload).collect();
-        *self.scheduler.unload_before.lock() = to_unload.last().map(|(last_used, ..)| *last_used);
-        for (_, id, _) in to_unload {
-            self.scheduler.checkpoint_jobs.add_unless_running(id);
+        // A group can be unloaded only after a checkpoint, so the checkpoint job does both.
+        *self.scheduler.unload_before.lock() = to_unload.last().map(|group| group.last_used);
+        for group in to_unload {
+            self.scheduler.checkpoint_jobs.add_unless_running(group.id);
         }
     }
 
@@ -206,17 +215,15 @@ impl Inner {
                 self.scheduler.checkpoint_jobs.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
-            // `obsolete_changes` holds the swept changes whose rows the store has not deleted yet.
-            if try_test_group(slot, |group| {
-                group.has_unfinished_sweep() || !group.obsolete_changes.is_empty()
-            }) || self.store.needs_gc(*id, is_loaded)
-            {
+            let is_compacting =
+                |group: &Group| group.has_unfinished_sweep() || !group.obsolete_changes.is_empty();
+            if try_test_group(slot, is_compacting) || self.store.needs_gc(*id, is_loaded) {
                 self.scheduler.gc_jobs.add_unless_running(*id);
             }
         }
     }
 
-    /// A job of the flush pool: writes a group's checkpoint, and unloads the group if it is idle.
+    /// A job of the checkpoint pool: writes a group's checkpoint, and unloads the group if it is idle.
     pub(super) fn checkpoint_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.checkpoint_if_edited(id, slot)?;
@@ -270,7 +277,8 @@ impl Inner {
 
     /// Returns the memory limit for cached values, which grows with recent cache misses.
     pub(super) fn value_limit(&self) -> usize {
-        (self.budget).value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
+        self.budget
+            .value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
     }
 
     /// Evicts cached values in short steps until they are within their limit. The groups take turns.
@@ -281,21 +289,22 @@ impl Inner {
                 break;
             }
             let slots = self.slots.read();
-            let after = (
+            let after_cursor = (
                 eviction_cursor.map_or(Bound::Unbounded, Bound::Excluded),
                 Bound::Unbounded,
             );
-            let mut next = slots.range(after).chain(slots.iter());
-            let next = next.find(|(_, slot)| slot.has_cached_values.load(Ordering::Relaxed));
-            let Some(id) = next.map(|(&id, _)| id) else {
+            // The search wraps around to the first group.
+            let mut candidates = slots.range(after_cursor).chain(slots.iter());
+            let next = candidates.find(|(_, slot)| slot.has_cached_values.load(Ordering::Relaxed));
+            let Some((&id, _)) = next else {
                 break;
             };
             drop(slots);
-            // The cursor advances only when `Group::evict_values` has finished a pass over the group's keys, which may take several steps.
-            if self
+            // One pass over a group's keys may take several steps. The cursor advances only at its end.
+            let is_pass_finished = self
                 .with_loaded_group(id, Group::evict_values)
-                .unwrap_or(true)
-            {
+                .unwrap_or(true);
+            if is_pass_finished {
                 *eviction_cursor = Some(id);
             }
         }

@@ -45,14 +45,15 @@ impl Scrubber {
     /// Sleeps for this time. Returns false if the machine is closed.
     fn sleep(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
-        (self.changed).wait_while_for(&mut state, |state| !state.is_closed, time);
+        self.changed
+            .wait_while_for(&mut state, |state| !state.is_closed, time);
         !state.is_closed
     }
 
     /// Waits until scrubbing is started, and returns its interval. Returns `None` if the machine is closed first.
     fn await_interval(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        (self.changed).wait_while(&mut state, |state| {
+        self.changed.wait_while(&mut state, |state| {
             state.interval.is_none() && !state.is_closed
         });
         state.interval

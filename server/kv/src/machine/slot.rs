@@ -1,4 +1,8 @@
-//! A [`Slot`] holds one group's in-memory state behind a lock, and copies of the facts that callers need without that lock.
+//! A [`Slot`] holds one group's in-memory state behind a lock. The machine has one slot for each group.
+//!
+//! Applying entries or loading a group can hold that lock for a long time, while async request handlers and the background
+//! scheduler must not wait. The slot therefore keeps copies of the facts that they need, mostly in atomics. A thread that changes
+//! the state calls [`Slot::refresh_copies`] before it releases the lock.
 //!
 //! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
 //! in-memory map from keys to revisions, which is loaded on demand.
@@ -56,7 +60,7 @@ impl Memory {
         }
     }
 
-    /// Moves the group to another variant, if there is a group.
+    /// Changes the variant and keeps the group, as in `transition(Memory::Loaded)`. Does nothing if there is no group.
     pub fn transition(&mut self, variant: fn(Box<Group>) -> Self) {
         *self = match std::mem::replace(self, Self::Absent) {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => variant(group),
@@ -203,7 +207,8 @@ impl Slot {
             .store(is_auth_disabled, Ordering::Relaxed);
         *self.token_key.lock() = group.and_then(|group| group.auth.token_key());
         self.is_loaded.store(loaded.is_some(), Ordering::Release);
-        (self.bytes).store(group.map_or(0, Group::bytes), Ordering::Relaxed);
+        self.bytes
+            .store(group.map_or(0, Group::bytes), Ordering::Relaxed);
         // Without the index, the number of retained changes serves as the upper bound for the number of keys.
         let changes = group.map_or(0, |group| group.keys.changes());
         let keys = loaded.map_or(changes, |group| group.keys.count());
@@ -216,7 +221,8 @@ impl Slot {
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let old_unstored = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
         // If the amount has fallen, the wrapping difference makes this addition a subtraction.
-        (self.all_unstored_bytes).fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
+        self.all_unstored_bytes
+            .fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
     }
 
     /// Updates `resident_bytes` and `loaded_bytes`.

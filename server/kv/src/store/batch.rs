@@ -74,7 +74,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Deletes the rows of a change that a compaction has dropped.
+    /// Deletes the rows of a change that a compaction has made obsolete.
     pub fn remove_change(&mut self, change: ObsoleteChange) -> Result<(), StoreError> {
         self.deleted_bytes += u64::from(change.bytes);
         self.put_raw(&key::change(change.revision, Part::Head), None)?;

@@ -61,8 +61,10 @@ pub(crate) struct Device {
 struct Suspect {
     first_error: Instant,
     last_error: Instant,
-    /// The other member that leads the group, if any, and the time from which [`DAMAGE_DELAY`] is measured.
-    other_leader: (Option<NodeId>, Instant),
+    /// The other member that leads the group, if any.
+    other_leader: Option<NodeId>,
+    /// The time from which [`DAMAGE_DELAY`] is measured.
+    delay_started_at: Instant,
     /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
     has_no_other_leader: bool,
 }
@@ -117,15 +119,18 @@ impl Device {
     ) -> Vec<GroupId> {
         let mut overdue = Vec::new();
         for (&group, suspect) in self.suspects.lock().iter_mut() {
-            let (leader, (previous_leader, since)) = (other_leader(group), suspect.other_leader);
+            let (leader, previous_leader) = (other_leader(group), suspect.other_leader);
             suspect.has_no_other_leader = leader.is_none();
-            let is_overdue =
-                suspect.has_no_other_leader && suspect.last_error >= since + DAMAGE_DELAY;
+            let is_overdue = suspect.has_no_other_leader
+                && suspect.last_error >= suspect.delay_started_at + DAMAGE_DELAY;
             // The delay restarts with each new leader. It also restarts when it has expired, which spaces out the transfers.
             if leader != previous_leader || is_overdue {
-                suspect.other_leader = (leader, now);
+                suspect.other_leader = leader;
+                suspect.delay_started_at = now;
             }
-            overdue.extend((is_overdue && leader == previous_leader).then_some(group));
+            if is_overdue && leader == previous_leader {
+                overdue.push(group);
+            }
         }
         overdue
     }
@@ -143,7 +148,6 @@ impl Device {
 
     /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
-        // An "outage" is one of the four error codes in the module comment.
         if !error.is_device_failure() {
             return error;
         }
@@ -153,7 +157,6 @@ impl Device {
             }
             self.suspects.lock().clear();
         } else if self.is_persistent(group, Instant::now()) {
-            // `damaged_file` creates an error that counts as damage.
             return damaged_file(error.to_string());
         }
         error
@@ -166,11 +169,14 @@ impl Device {
         let suspect = suspects.entry(group).or_insert(Suspect {
             first_error: now,
             last_error: now,
-            other_leader: (None, now),
+            other_leader: None,
+            delay_started_at: now,
             has_no_other_leader: false,
         });
         suspect.last_error = now;
-        (!suspect.has_no_other_leader && now >= suspect.other_leader.1 + DAMAGE_DELAY)
+        let has_failed_under_other_leader =
+            !suspect.has_no_other_leader && now >= suspect.delay_started_at + DAMAGE_DELAY;
+        has_failed_under_other_leader
             || now >= suspect.first_error + DAMAGE_DELAY_WITHOUT_OTHER_LEADER
     }
 
@@ -241,7 +247,6 @@ mod tests {
         device.is_persistent(GROUP, start);
         device.slow_polls.store(u16::MAX, Relaxed);
         let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
-        // `is_retryable` means that the error is transient.
         assert!(error.is_retryable() && !error.is_damage(), "{error}");
         assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
     }

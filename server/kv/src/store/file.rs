@@ -102,6 +102,7 @@ impl ListedFile {
         }
     }
 
+    /// Converts the outcome of a check into an error that names this file. `message` describes the damage.
     fn to_result(&self, is_valid: io::Result<bool>, message: &str) -> Result<(), StoreError> {
         match is_valid {
             Ok(true) => Ok(()),

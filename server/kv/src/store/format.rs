@@ -1,4 +1,5 @@
-//! The store's format version file, and the lock on its directory.
+//! Guards a store's directory when it is opened. The version file keeps a release from opening a format that it does not know, and
+//! the lock keeps two processes from using the store at once.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};

@@ -119,7 +119,7 @@ pub(super) fn take<const BYTES: usize>(from: &mut &[u8]) -> io::Result<[u8; BYTE
     from.read_exact(&mut bytes).map(|()| bytes)
 }
 
-/// Runs library code that may panic on damaged files. `contain_panic` catches the panic, which is then reported as a damaged file.
+/// Runs library code that may panic on damaged files. A panic is reported as a damaged file.
 pub(super) fn catch_panic<T, E: Into<StoreError>>(
     call: impl FnOnce() -> Result<T, E>,
 ) -> Result<T, StoreError> {

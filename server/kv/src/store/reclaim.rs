@@ -72,7 +72,7 @@ impl GarbageStats {
             unmerged_tables: version.l0().table_count(),
             stale_bytes: version.gc_stats().stale_bytes(),
             table_bytes: (0..version.level_count())
-                .filter_map(|at| Some(version.level(at)?.size()))
+                .filter_map(|level| Some(version.level(level)?.size()))
                 .sum(),
             value_bytes: version.blob_files.on_disk_size(),
             value_files: version.blob_file_count() as u64,
@@ -125,10 +125,9 @@ impl Tree {
             return Ok(());
         }
         let mut next_key = Some(Slice::empty());
-        // A retired tree is one that is marked as deleted.
         while next_key.is_some() && !self.is_deleted() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
-            // `room_to_rewrite` is the free space that rewrites may use. The minimum of 1 makes each round copy at least one value.
+            // The minimum of 1 makes each round copy at least one value.
             let mut free_bytes = space.account.room_to_rewrite().max(1);
             while free_bytes > 0
                 && let Some(first) = next_key.take()
@@ -151,8 +150,7 @@ impl Tree {
         while self.has_old_views() && started_at.elapsed() < VIEW_TIMEOUT {
             thread::sleep(VIEW_TIMEOUT / 100);
         }
-        // An empty change deletes the versions that have no readers.
-        !self.has_old_views() && self.create_version(|_, _| Ok::<_, StoreError>(())).is_ok()
+        !self.has_old_views() && self.delete_unpinned_versions().is_ok()
     }
 
     /// Merges all tables. If value files have garbage, it merges twice: the first merge only finds the files without live values,

@@ -1,6 +1,5 @@
-//! Scrubs a group's LSM tree: checks all its files in the background against the checksums in its manifest.
-//!
-//! A retired tree (one that is marked as deleted) is skipped.
+//! Scrubs a group's LSM tree: checks all its files against the checksums in its manifest, which lists those files. The machine's
+//! scrubber thread calls this in the background, to find damage in data that nobody reads.
 //!
 //! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
 
@@ -36,7 +35,6 @@ impl Store {
         tree: &Tree,
         should_continue: &dyn Fn() -> bool,
     ) -> Result<(), StoreError> {
-        // `retry_transient` repeats a call that lacks file descriptors, memory or a working device.
         let files = || self.space.retry_transient(|| tree.files());
         for file in files()? {
             if tree.is_deleted() || self.space.is_stopping() {

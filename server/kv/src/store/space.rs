@@ -121,7 +121,8 @@ impl Space {
 
     /// Records whether a checkpoint has failed for lack of space.
     pub fn record_write(&self, is_full: bool) {
-        if self.is_full.swap(is_full, Ordering::Relaxed) != is_full && is_full {
+        let was_full = self.is_full.swap(is_full, Ordering::Relaxed);
+        if is_full && !was_full {
             let free_mib = self.free_bytes() >> 20;
             tracing::error!(dir = %self.dir.display(), free_mib, "the key-value store waits for room");
         }
@@ -185,7 +186,7 @@ impl Space {
         }
     }
 
-    /// Sleeps before a retry. Returns false if the node is stopping.
+    /// Sleeps for [`RETRY_PERIOD`]. Returns false at once if the node is stopping.
     pub fn sleep_before_retry(&self) -> bool {
         let is_running = !self.is_stopping();
         if is_running {

@@ -108,7 +108,7 @@ pub(super) struct Tree {
     caches: Arc<Caches>,
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
-    /// Whether the tree is marked as deleted ("retired").
+    /// Whether the tree is marked as deleted.
     is_deleted: AtomicBool,
     /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
     has_failed_change: AtomicBool,
@@ -256,7 +256,7 @@ impl Tree {
             if self.is_created() {
                 self.read(|| {
                     let files = manifest::files(&self.dir)?;
-                    // `check_table_of_contents` verifies a file's table of contents. A damaged one could make the library abort the process.
+                    // A damaged table of contents could make the library abort the process.
                     files
                         .iter()
                         .try_for_each(ListedFile::check_table_of_contents)
@@ -313,7 +313,8 @@ impl Tree {
     }
 
     fn open(&self) -> lsm_tree::Result<OpenTree> {
-        let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
+        let next = SequenceNumberCounter::default();
+        let visible = SequenceNumberCounter::default();
         // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim`
         // rewrites them in steps instead.
         let values = KvSeparationOptions::default()
@@ -391,16 +392,24 @@ impl Tree {
                 open.oldest_read_seqno(),
             )
         };
-        let result = (self.roll_back_manifest(&lsm, &visible).map_err(E::from))
+        let result = self
+            .roll_back_manifest(&lsm, &visible)
+            .map_err(E::from)
             .and_then(|()| change(&lsm, oldest_read_seqno))
             .inspect_err(|_| self.has_failed_change.store(true, Ordering::Relaxed))?;
         let garbage_stats = GarbageStats::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
         let oldest_read_seqno = self.publish(garbage_stats);
         let mut versions = lsm.get_version_history_lock();
-        (versions.maintenance(&self.dir, oldest_read_seqno))
+        versions
+            .maintenance(&self.dir, oldest_read_seqno)
             .map_err(|error| self.classify_error(error))?;
         Ok(result)
+    }
+
+    /// Deletes the versions that no view pins any more.
+    pub(super) fn delete_unpinned_versions(&self) -> Result<(), StoreError> {
+        self.create_version(|_, _| Ok(()))
     }
 
     /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no file descriptor
@@ -491,10 +500,12 @@ impl Tree {
         let open = state.open.as_ref();
         let is_idle = |open: &OpenTree| !is_loaded && Arc::strong_count(&open.pin) == 1;
         let garbage_stats = state.garbage_stats.unwrap_or_default();
-        open.is_some_and(OpenTree::has_unpinned_version)
-            || garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into()
-            || (!open.is_some_and(OpenTree::has_old_views)
-                && (open.is_some_and(is_idle) || garbage_stats.justifies_rewrite(effort)))
+        let can_delete_version = open.is_some_and(OpenTree::has_unpinned_version);
+        let is_merge_due = garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into();
+        let has_old_views = open.is_some_and(OpenTree::has_old_views);
+        let should_close = open.is_some_and(is_idle);
+        let should_rewrite = garbage_stats.justifies_rewrite(effort);
+        can_delete_version || is_merge_due || (!has_old_views && (should_close || should_rewrite))
     }
 
     /// Deletes unpinned versions, runs the merges that are due, and reclaims space; see [`super::Store::collect_garbage`].
@@ -504,8 +515,7 @@ impl Tree {
         }
         let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
-            // An empty change deletes the versions that no view pins any more.
-            self.create_version(|_, _| Ok::<_, StoreError>(()))?;
+            self.delete_unpinned_versions()?;
             if self.garbage_stats().unmerged_tables >= MERGE_THRESHOLD.into() {
                 self.merge(space)?;
             }
@@ -525,6 +535,7 @@ impl Tree {
             .with_l0_threshold(MERGE_THRESHOLD)
             .with_table_target_size(TABLE_BYTES);
         let strategy = Arc::new(strategy);
+        // Each step returns whether it has merged anything.
         let step = |lsm: &AnyTree, oldest_read_seqno| {
             let old_version = lsm.current_version();
             // A merge rewrites the unmerged tables and the level below them, whose size is estimated here.
@@ -542,7 +553,11 @@ impl Tree {
 
     /// Whether a view keeps an older version on disk.
     pub(super) fn has_old_views(&self) -> bool {
-        (self.state.lock().open.as_ref()).is_some_and(OpenTree::has_old_views)
+        self.state
+            .lock()
+            .open
+            .as_ref()
+            .is_some_and(OpenTree::has_old_views)
     }
 
     pub(super) fn garbage_stats(&self) -> GarbageStats {
@@ -563,7 +578,7 @@ impl Drop for Tree {
             return;
         }
         self.close();
-        // The rename comes first. Otherwise a crash could leave the directory without its `retired` file, as a live group.
+        // The rename comes first. Otherwise a crash could leave the directory without its deletion marker, as a live group.
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {

@@ -1,7 +1,10 @@
-//! Point-in-time reads of one group's rows in its LSM tree.
+//! [`View`] reads one group's stored rows as they were at one point in time. All reads of a group's rows go through a view.
 //!
-//! The tree has a row for each change (a put or a deletion) of a key. A long value is stored in a second row, so that scans can
-//! skip it. The change's first row is called its *head*.
+//! Range reads, watchers and snapshots keep reading while newer rows are written and files are merged. A view therefore *pins* one
+//! version of the group's LSM tree, and the tree keeps that version's files until the view is dropped.
+//!
+//! The tree has one row for each *change* (a put or a deletion of a key), sorted by revision. That row is the change's *head*. A
+//! short value is part of the head. A long value is in a second row, so that a scan of the heads need not read it.
 
 use std::sync::Arc;
 
@@ -22,15 +25,17 @@ use crate::rows::{MAX_ROW_VALUE_BYTES, Revision, RowKind, Summary};
 /// A consistent view of a group's tree. It keeps its files on disk, even after the group is restored or removed.
 pub(crate) struct View {
     group: GroupId,
-    /// The pinned version; `None` if the group has no rows.
+    /// `None` if the group has no rows.
     pinned: Option<PinnedVersion>,
 }
 
 /// A pinned version of a tree. The fields must be dropped in this order, because the tree may be closed once the pin is gone.
 struct PinnedVersion {
+    /// The LSM library's handle, which performs the reads.
     lsm: AnyTree,
     /// The version's sequence number. The tree keeps the version's files while this reference exists.
     pin: Arc<SeqNo>,
+    /// The owner of the files. Each read runs through it, so that it can detect a failing disk.
     tree: Arc<Tree>,
 }
 
@@ -52,7 +57,7 @@ impl View {
             return Ok(None);
         };
         let value = pinned.tree.read(|| pinned.lsm.get(key, *pinned.pin))?;
-        value.map(|value| pinned.copy(&value)).transpose()
+        value.map(|value| pinned.copy_value(&value)).transpose()
     }
 
     /// Returns the rows from `first` up to `end` whose keys `is_wanted` accepts. The values of other rows are not read.
@@ -63,11 +68,14 @@ impl View {
         is_wanted: fn(&Slice) -> bool,
     ) -> impl Iterator<Item = Result<(Slice, Bytes), StoreError>> + use<'_> {
         let rows = self.pinned.as_ref().map(|pinned| {
-            let rows = pinned.lsm.range(first..end, *pinned.pin, None);
-            let mut rows = rows.map(move |row| row.into_inner_if(is_wanted));
-            let next = move || pinned.tree.read(|| rows.next().transpose()).transpose();
-            std::iter::from_fn(next).filter_map(|row| match row {
-                Ok((key, value)) => Some(pinned.copy(&value?).map(|value| (key, value))),
+            let mut rows = pinned
+                .lsm
+                .range(first..end, *pinned.pin, None)
+                .map(move |row| row.into_inner_if(is_wanted));
+            let read_next_row = move || pinned.tree.read(|| rows.next().transpose()).transpose();
+            std::iter::from_fn(read_next_row).filter_map(|row| match row {
+                Ok((key, Some(value))) => Some(pinned.copy_value(&value).map(|value| (key, value))),
+                Ok((_, None)) => None, // `is_wanted` has rejected the key
                 Err(error) => Some(Err(error)),
             })
         });
@@ -76,9 +84,11 @@ impl View {
 
     /// Returns the row with the group's applied index, revisions, checksums and totals, or `None` if nothing was stored yet.
     pub fn summary(&self) -> Result<Option<Summary>, StoreError> {
-        let (group, keyspace) = (self.group, "groups");
-        let decode =
-            |row: Bytes| Summary::decode(&row).ok_or(StoreError::Damaged { group, keyspace });
+        let damaged = StoreError::Damaged {
+            group: self.group,
+            keyspace: "groups",
+        };
+        let decode = |row: Bytes| Summary::decode(&row).ok_or(damaged);
         self.get(&key::SUMMARY)?.map(decode).transpose()
     }
 
@@ -90,9 +100,12 @@ impl View {
 
     /// Returns the rows for leases, users, roles, the group's name, alarms and options, in key order.
     pub fn settings(&self) -> impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>> {
-        // In the key order, the changes come first, then the settings, and then the lease checkpoint.
-        let rows = self.scan(&key::setting(&[]), &key::LEASE_CHECKPOINT, |_| true);
-        rows.map(|row| row.map(|(key, value)| (key::of_setting(&key).to_vec(), value)))
+        // The settings end where the row of the lease checkpoint begins.
+        let rows = self.scan(&settings_start(), &key::LEASE_CHECKPOINT, |_| true);
+        rows.map(|row| {
+            let (row_key, value) = row?;
+            Ok((key::of_setting(&row_key).to_vec(), value))
+        })
     }
 
     /// Returns the change at this revision, or `None` if the store does not have it.
@@ -107,17 +120,20 @@ impl View {
         self.change(revision)?.ok_or_else(|| self.damaged())
     }
 
-    /// Returns the rows of the changes from a revision on, without reading long values.
+    /// Returns the heads of the changes from the revision `first` on.
     pub fn heads(
         &self,
         first: Revision,
     ) -> impl Iterator<Item = Result<(Revision, Bytes), StoreError>> {
-        let first = key::change(first, Part::Head);
+        let first_key = key::change(first, Part::Head);
         // The changes end where the settings begin.
-        let rows = self.scan(&first, &key::setting(&[]), |key| !key::is_value(key));
+        let rows = self.scan(&first_key, &settings_start(), |row_key| {
+            !key::is_value(row_key)
+        });
         rows.map(|row| {
-            let (key, head) = row?;
-            Ok((key::of_change(&key).ok_or_else(|| self.damaged())?, head))
+            let (row_key, head) = row?;
+            let revision = key::of_change(&row_key).ok_or_else(|| self.damaged())?;
+            Ok((revision, head))
         })
     }
 
@@ -127,22 +143,25 @@ impl View {
         first: Revision,
         end: Revision,
     ) -> impl Iterator<Item = Result<(Revision, Bytes), StoreError>> {
-        self.heads(first)
-            .take_while(move |row| !matches!(row, Ok((at, _)) if *at >= end))
+        self.heads(first).take_while(move |row| match row {
+            Ok((revision, _)) => *revision < end,
+            Err(_) => true, // the caller must see the error
+        })
     }
 
-    /// Decodes a row from [`Self::heads`] into a whole change, and reads its long value if it has one.
+    /// Decodes a head into its change, and reads the long value if there is one.
     pub fn read_whole_change(
         &self,
         revision: Revision,
-        mut row: Bytes,
+        head: Bytes,
     ) -> Result<Arc<Change>, StoreError> {
-        // `has_separate_value` is true only if the value is in a separate row.
-        if has_separate_value(&row) {
+        let row = if has_separate_value(&head) {
             let value = self.get(&key::change(revision, Part::Value))?;
-            let whole = value.and_then(|value| join_change(&row, value));
-            row = whole.ok_or_else(|| self.damaged())?;
-        }
+            let joined = value.and_then(|value| join_change(&head, value));
+            joined.ok_or_else(|| self.damaged())?
+        } else {
+            head
+        };
         let change = Change::decode(revision, row).ok_or_else(|| self.damaged())?;
         Ok(Arc::new(change))
     }
@@ -157,20 +176,25 @@ impl View {
         heads.map(|row| row.and_then(|(revision, head)| self.read_whole_change(revision, head)))
     }
 
+    /// Returns the error for a change that is missing or does not decode.
     fn damaged(&self) -> StoreError {
         damaged_row(self.group, RowKind::Revision)
     }
 }
 
+/// Returns the lowest row key that a setting can have.
+fn settings_start() -> Vec<u8> {
+    key::setting(&[])
+}
+
 impl PinnedVersion {
-    /// Copies a value, because a slice would keep its whole block in memory.
+    /// Copies a value that the library has returned. Keeping the slice would keep the whole file block around it in memory.
     ///
     /// The stored length of a long value has no checksum. It is checked here, so that a corrupt length cannot cause a huge copy.
-    fn copy(&self, value: &Slice) -> Result<Bytes, StoreError> {
+    fn copy_value(&self, value: &Slice) -> Result<Bytes, StoreError> {
         if value.len() > MAX_ROW_VALUE_BYTES {
-            return Err(self
-                .tree
-                .classify_error(damaged_file("a value is longer than any row")));
+            let error = damaged_file("a value is longer than any row");
+            return Err(self.tree.classify_error(error));
         }
         Ok(Bytes::copy_from_slice(value))
     }
