@@ -33,10 +33,10 @@ use tonic::Status;
 
 use self::countdowns::{Countdowns, MAX_MAINTENANCE_SAVE_INTERVAL, MAX_PURGE_SAVE_INTERVAL};
 use self::histories::Rival;
-use self::moves::Progress;
-use self::nodes::Observed;
+use self::moves::MoveProgress;
+use self::nodes::NodeStatus;
+pub(crate) use self::nodes::add_to_planner;
 pub use self::nodes::reused_id;
-pub(crate) use self::nodes::with_cell;
 use crate::record::RETENTION_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
@@ -60,28 +60,28 @@ pub struct Directory {
     planner: Planner,
     now: Now,
     /// The last report and its time, by node.
-    observed: BTreeMap<u32, Observed>,
+    node_statuses: BTreeMap<u32, NodeStatus>,
     /// The reported size of each group.
-    bytes: BTreeMap<u32, u64>,
+    group_bytes: BTreeMap<u32, u64>,
     /// The newest report of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
     /// The replicas that a record lists but their node reports as missing, by group and node.
     ///
     /// The value is the revision of the record that the report refers to. It becomes `None` once the report is accepted, if the
     /// voter cannot be removed until another move is undone.
-    absences: BTreeMap<(u32, u32), Option<u64>>,
+    missing_replicas: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), unfit::Unfit>,
     /// The groups for which a node has reported a history that diverges from the recorded one.
     rivals: BTreeMap<u32, Rival>,
     /// The progress of each group's current move.
-    moves: BTreeMap<u32, Progress>,
+    moves: BTreeMap<u32, MoveProgress>,
     /// The groups whose move has stalled, with the time of the next attempt.
-    stalled: BTreeMap<u32, Duration>,
+    stalled_moves: BTreeMap<u32, Duration>,
     /// The groups whose voters the operator has chosen.
-    requested: BTreeSet<u32>,
+    groups_with_destination: BTreeSet<u32>,
     /// How long a deleted group is kept before it is purged.
-    kept_millis: u64,
+    retention_millis: u64,
     /// The countdown until each deleted group is purged, which removes its data for good.
     purges: Countdowns,
     /// The countdown until each node leaves maintenance mode.
@@ -94,22 +94,22 @@ impl Directory {
         Self::with_retention(RETENTION_MILLIS, records, now)
     }
 
-    /// Like [`Self::new`], but keeps deleted groups for `kept_millis`.
-    pub(crate) fn with_retention(kept_millis: u64, records: Records, now: Now) -> Self {
+    /// Like [`Self::new`], but keeps deleted groups for `retention_millis`.
+    pub(crate) fn with_retention(retention_millis: u64, records: Records, now: Now) -> Self {
         let mut directory = Self {
             catalog: Catalog::default(),
             planner: Planner::default(),
             now,
-            observed: BTreeMap::new(),
-            bytes: BTreeMap::new(),
+            node_statuses: BTreeMap::new(),
+            group_bytes: BTreeMap::new(),
             sightings: BTreeMap::new(),
-            absences: BTreeMap::new(),
+            missing_replicas: BTreeMap::new(),
             unfit: BTreeMap::new(),
             rivals: BTreeMap::new(),
             moves: BTreeMap::new(),
-            stalled: BTreeMap::new(),
-            requested: BTreeSet::new(),
-            kept_millis,
+            stalled_moves: BTreeMap::new(),
+            groups_with_destination: BTreeSet::new(),
+            retention_millis,
             purges: Countdowns::new(MAX_PURGE_SAVE_INTERVAL),
             maintenances: Countdowns::new(MAX_MAINTENANCE_SAVE_INTERVAL),
         };
@@ -162,12 +162,12 @@ impl Directory {
         self.observe_unfit(node, unfit);
         for (group, bytes) in sizes {
             if self.catalog.group(group).is_some() {
-                self.bytes.insert(group, bytes);
+                self.group_bytes.insert(group, bytes);
                 self.update_planner_group(group);
             }
         }
         let has_updates = !groups.is_empty() || !absent.is_empty();
-        self.absences.extend(
+        self.missing_replicas.extend(
             absent
                 .into_iter()
                 .map(|(group, revision)| ((group, node), Some(revision))),
@@ -199,16 +199,16 @@ impl Directory {
             let record = self.record_after_sighting(&sighting);
             groups.extend(record.map(|record| (record.group_id, record)));
         }
-        self.apply_absences(&mut groups);
+        self.handle_missing_replicas(&mut groups);
         // These calls decide whether this tick saves the remaining times in the records.
-        self.purges.on_round(now.led);
-        self.maintenances.on_round(now.led);
+        self.purges.on_tick(now.led);
+        self.maintenances.on_tick(now.led);
         self.count_down_purges(&mut groups);
         self.resize_directory(&mut groups);
         self.clear_invalid_destinations(&mut groups);
         // The planner must know which moves have ended before it starts new ones.
         for record in groups.values() {
-            self.update_planner(record);
+            self.update_planner_record(record);
         }
         self.plan_moves(&mut groups);
         Change {
@@ -223,7 +223,7 @@ impl Directory {
     /// Returns the number of such nodes that are up, and the ids of all of them. Retired nodes are ignored.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.unretired_nodes().map(|node| node.node_id);
-        let has_older_copy = |id: &u32| self.observed[id].copy < position(cluster);
+        let has_older_copy = |id: &u32| self.node_statuses[id].copy < position(cluster);
         let behind: Vec<u32> = nodes.filter(has_older_copy).collect();
         let up = behind.iter().filter(|id| self.health(**id) == Health::Up);
         (up.count(), behind)
@@ -242,8 +242,11 @@ impl Directory {
         let cluster = ClusterRecord {
             next_group_id: old.next_group_id.max(request.least_group_id),
             is_paused: request.is_paused.unwrap_or(old.is_paused),
-            dead_after_millis: check_dead_after(request.dead_after_millis, old.dead_after_millis)?,
-            default_voters: check_voters(request.default_voters, old.default_voters)?,
+            dead_after_millis: dead_after_or_default(
+                request.dead_after_millis,
+                old.dead_after_millis,
+            )?,
+            default_voters: voters_or_default(request.default_voters, old.default_voters)?,
             ..old
         };
         let mut change = Change {
@@ -259,7 +262,7 @@ impl Directory {
 }
 
 /// Validates a number of voters. Returns `default` for 0.
-pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
+pub(crate) fn voters_or_default(voters: u32, default: u32) -> Result<u32, Status> {
     match voters {
         0 => Ok(default),
         1 | 3 | 5 => Ok(voters),
@@ -270,7 +273,7 @@ pub(crate) fn check_voters(voters: u32, default: u32) -> Result<u32, Status> {
 }
 
 /// Validates a value of `--dead-after`, in milliseconds. Returns `default` for 0.
-pub(crate) fn check_dead_after(millis: u64, default: u64) -> Result<u64, Status> {
+pub(crate) fn dead_after_or_default(millis: u64, default: u64) -> Result<u64, Status> {
     match millis {
         0 => Ok(default),
         MIN_DEAD_AFTER_MILLIS.. => Ok(millis),

@@ -18,7 +18,7 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, InitRequest, NodeReco
 use multiraft_server_planner::Planner;
 use tonic::Status;
 
-use crate::directory::{check_dead_after, check_voters, with_cell};
+use crate::directory::{add_to_planner, dead_after_or_default, voters_or_default};
 use crate::record::{FIRST_GROUP_ID, directory_group};
 
 const DEAD_AFTER_MILLIS: u64 = 600_000;
@@ -58,15 +58,15 @@ pub fn found(
         directory_id: directory_id.get(),
         revision: 1,
         next_group_id: FIRST_GROUP_ID,
-        dead_after_millis: check_dead_after(request.dead_after_millis, DEAD_AFTER_MILLIS)?,
-        default_voters: check_voters(request.default_voters, DEFAULT_VOTERS)?,
+        dead_after_millis: dead_after_or_default(request.dead_after_millis, DEAD_AFTER_MILLIS)?,
+        default_voters: voters_or_default(request.default_voters, DEFAULT_VOTERS)?,
         ..ClusterRecord::default()
     };
     let mut planner = Planner::default();
-    // `with_cell` assigns the node to a cell, which is a set of nodes among which replicas move.
+    // `add_to_planner` assigns the node to a cell, which is a set of nodes among which replicas move.
     let with_revision_and_cell = |node| NodeRecord {
         revision: 1,
-        ..with_cell(&mut planner, node, None)
+        ..add_to_planner(&mut planner, node, None)
     };
     Ok(Records {
         cluster: Some(cluster),

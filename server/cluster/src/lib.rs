@@ -24,6 +24,7 @@ pub mod founding;
 #[doc(hidden)]
 pub mod internal;
 mod record;
+mod released;
 mod tenures;
 
 pub use catalog::{Catalog, position};

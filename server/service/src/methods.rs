@@ -18,7 +18,7 @@ use prost_reflect::MethodDescriptor;
 use rustc_hash::FxHashMap;
 
 use self::Kind::{
-    Admin, Auth, GroupRoot, Keys, Lease, Local, Membership, Node, Recipe, Reflection, Watch,
+    Admin, Auth, GroupRoot, Keys, Lease, Local, LockOrElection, Membership, Node, Reflection, Watch,
 };
 use crate::config::Role::{self, Operate, Read, Write};
 
@@ -39,7 +39,7 @@ const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 /// |---|---|---|---|---|---|
 /// | `Keys`, `Lease` | none | no | the group | yes | yes |
 /// | `Watch` | none | no | the group | yes | yes |
-/// | `Recipe` | none | no | the group | yes | only before it starts |
+/// | `LockOrElection` | none | no | the group | yes | only before it starts |
 /// | `Auth` | none | no | the address | yes | no |
 /// | `GroupRoot` | none | yes | the address | no | no |
 /// | `Membership` | operator | yes | the address | no | no |
@@ -52,7 +52,7 @@ pub(crate) enum Kind {
     Lease,
     Watch,
     /// A method of etcd's lock or election service. Such a call takes several proposals.
-    Recipe,
+    LockOrElection,
     /// A method of etcd's `Auth` service. Its messages carry passwords or tokens.
     Auth,
     /// A method for the root user of a group, which copies the group or changes its leader.
@@ -143,25 +143,25 @@ const SERVICES: &[Service] = &[
     },
     Service {
         name: "v3lockpb.Lock",
-        default_kind: Recipe,
+        default_kind: LockOrElection,
         methods: &[
-            unary("Lock", Recipe).gateway_at(&["lock/lock"]),
-            unary("Unlock", Recipe).gateway_at(&["lock/unlock"]),
+            unary("Lock", LockOrElection).gateway_at(&["lock/lock"]),
+            unary("Unlock", LockOrElection).gateway_at(&["lock/unlock"]),
         ],
     },
     Service {
         name: "v3electionpb.Election",
-        default_kind: Recipe,
+        default_kind: LockOrElection,
         methods: &[
-            unary("Campaign", Recipe).gateway_at(&["election/campaign"]),
-            unary("Proclaim", Recipe).gateway_at(&["election/proclaim"]),
-            unary("Leader", Recipe)
+            unary("Campaign", LockOrElection).gateway_at(&["election/campaign"]),
+            unary("Proclaim", LockOrElection).gateway_at(&["election/proclaim"]),
+            unary("Leader", LockOrElection)
                 .read_only()
                 .gateway_at(&["election/leader"]),
-            responses("Observe", Recipe)
+            responses("Observe", LockOrElection)
                 .read_only()
                 .gateway_at(&["election/observe"]),
-            unary("Resign", Recipe).gateway_at(&["election/resign"]),
+            unary("Resign", LockOrElection).gateway_at(&["election/resign"]),
         ],
     },
     Service {
@@ -403,7 +403,7 @@ impl Method {
         match self.kind {
             Node(role) | Admin(role) => Some(role),
             Membership => Some(Operate),
-            Keys | Lease | Watch | Recipe | Auth | GroupRoot | Local | Reflection => None,
+            Keys | Lease | Watch | LockOrElection | Auth | GroupRoot | Local | Reflection => None,
         }
     }
 
@@ -415,7 +415,7 @@ impl Method {
     /// Returns whether the method works on a group's data. Such a call is charged to the group, and may be retried
     /// at another member.
     pub fn is_data(self) -> bool {
-        matches!(self.kind, Keys | Lease | Watch | Recipe)
+        matches!(self.kind, Keys | Lease | Watch | LockOrElection)
     }
 
     /// Returns whether the method belongs to etcd's API, and so addresses a group.
@@ -424,14 +424,15 @@ impl Method {
     }
 
     /// Returns whether every member gives the same response. Only such calls are forwarded in a cluster without a directory.
-    pub fn is_forwardable(self) -> bool {
+    pub fn is_for_any_member(self) -> bool {
         self.is_data() || self.kind == Auth
     }
 
     /// Returns whether a call stays open until its client ends it, as a watch does. An export or a streamed range ends by itself.
     pub fn is_long_lived(self) -> bool {
         self.shape == Shape::Duplex
-            || (self.shape == Shape::Responses && matches!(self.kind, Recipe | Node(_) | Local))
+            || (self.shape == Shape::Responses
+                && matches!(self.kind, LockOrElection | Node(_) | Local))
     }
 
     /// Whether the client may send more than one message.
@@ -536,7 +537,7 @@ mod tests {
                 ["KV", "Watch", "Lease", "Lock", "Election", "Auth"].contains(&service.name());
             for method in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), method.name());
-                assert_eq!(Method::of(&path).is_forwardable(), is_shared, "{path}");
+                assert_eq!(Method::of(&path).is_for_any_member(), is_shared, "{path}");
             }
         }
     }

@@ -15,7 +15,7 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
 use super::Directory;
-use super::groups::purged;
+use super::groups::to_tombstone;
 
 /// The time from an election to the leader's first save. Later intervals double. An early save lets countdowns advance even if
 /// terms are short.
@@ -52,7 +52,7 @@ impl Countdowns {
     }
 
     /// Decides whether the leader's current round (periodic tick) saves the countdowns. `led` is the time since it became leader.
-    pub fn on_round(&mut self, led: Duration) {
+    pub fn on_tick(&mut self, led: Duration) {
         self.is_saving = self.next_save <= led;
         if self.is_saving {
             self.next_save = led + led.min(self.max_interval);
@@ -89,14 +89,14 @@ impl Directory {
     /// The purge date is later than that of every earlier group with this name, because commands use it to find the most recently
     /// deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second while the clock is behind;
     /// 2. `group delete NAME --now` purges the first group.
-    pub(super) fn deleted(&self, group: &GroupRecord) -> GroupRecord {
+    pub(super) fn marked_as_deleted(&self, group: &GroupRecord) -> GroupRecord {
         let same_name = self.catalog.groups().filter(|it| it.name == group.name);
         let dates = same_name.map(|it| it.purge_at_millis.saturating_add(1));
-        let by_wall_clock = self.now.millis.saturating_add(self.kept_millis);
+        let by_wall_clock = self.now.millis.saturating_add(self.retention_millis);
         GroupRecord {
             state: State::Deleted.into(),
             purge_at_millis: dates.fold(by_wall_clock, u64::max),
-            purge_in_millis: self.kept_millis,
+            purge_in_millis: self.retention_millis,
             ..group.clone()
         }
     }
@@ -106,7 +106,7 @@ impl Directory {
         let (id, led) = (group.group_id, self.now.led);
         if group.state() == State::Deleted {
             let recorded = (group.purge_at_millis, group.purge_in_millis);
-            self.purges.track(id, recorded, self.kept_millis, led);
+            self.purges.track(id, recorded, self.retention_millis, led);
         } else {
             self.purges.deadlines.remove(&id);
         }
@@ -139,7 +139,7 @@ impl Directory {
             if let Some(old) = old.filter(|old| old.pending.is_none()) {
                 let mut new = old.clone();
                 new.purge_in_millis = left;
-                changed.insert(id, if left == 0 { purged(new) } else { new });
+                changed.insert(id, if left == 0 { to_tombstone(new) } else { new });
             }
         }
     }

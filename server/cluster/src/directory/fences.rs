@@ -16,7 +16,7 @@ use multiraft_server_planner::Health;
 use tonic::Status;
 
 use super::Directory;
-use super::groups::purged;
+use super::groups::to_tombstone;
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list, members};
 
@@ -41,14 +41,14 @@ impl Fencing {
 /// record is marked as purged.
 pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
-        Some(pending) if pending.purges => purged(group),
+        Some(pending) if pending.purges => to_tombstone(group),
         Some(_) | None => group,
     }
 }
 
 impl Directory {
     /// Returns the change from `old` to `new`, with a pending fence if the group's name or seal changes.
-    pub(super) fn fenced(
+    pub(super) fn change_with_fence(
         &self,
         old: &GroupRecord,
         mut new: GroupRecord,

@@ -17,7 +17,7 @@ use multiraft_proto::cluster::{
 use tonic::Status;
 
 use super::fences::Fencing;
-use super::{Directory, check_voters};
+use super::{Directory, voters_or_default};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
@@ -25,7 +25,7 @@ use crate::{Change, address, is_directory, is_live, list};
 const MAX_LABEL_BYTES: usize = 4096;
 
 /// Returns the tombstone of a purged group. It keeps the credential revocations, because a restore must not undo them.
-pub(super) fn purged(group: GroupRecord) -> GroupRecord {
+pub(super) fn to_tombstone(group: GroupRecord) -> GroupRecord {
     let generations = group.policy.map(|policy| Policy {
         credential_generation: policy.credential_generation,
         oldest_credential_generation: policy.oldest_credential_generation,
@@ -85,7 +85,11 @@ impl Directory {
     }
 
     /// Validates a record. Its name and port must be free, unless the `old` version already had them.
-    pub(super) fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
+    pub(super) fn validate_group(
+        &self,
+        old: Option<&GroupRecord>,
+        new: &GroupRecord,
+    ) -> Result<(), Status> {
         let old = old.filter(|old| is_live(old));
         if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
             validate_name(&new.name)?;
@@ -158,7 +162,7 @@ impl Directory {
 
     /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. A refusal would
     /// leave the operator stuck, because only a live group's port can be changed.
-    pub(super) fn drop_taken_port(&self, group: &mut GroupRecord) -> Option<Status> {
+    pub(super) fn clear_port_if_taken(&self, group: &mut GroupRecord) -> Option<Status> {
         let cause = self.check_port(port(group)?, group.group_id).err()?;
         group.policy.get_or_insert_default().port = 0;
         Some(cause)
@@ -167,7 +171,7 @@ impl Directory {
     /// Creates new groups and places their voters. Fails as a whole if any group cannot be created.
     pub fn create_groups(&mut self, request: &CreateGroupsRequest) -> Result<Change, Status> {
         let mut cluster = self.cluster();
-        let voters = check_voters(request.voters, cluster.default_voters)?;
+        let voters = voters_or_default(request.voters, cluster.default_voters)?;
         let policy = merged_policy(None, request.policy);
         if request.names.is_empty() || (policy.port != 0 && request.names.len() > 1) {
             return Err(Status::invalid_argument(
@@ -198,7 +202,7 @@ impl Directory {
                 policy: Some(policy),
                 ..GroupRecord::default()
             };
-            self.check(None, &group)?;
+            self.validate_group(None, &group)?;
             change.groups.push(group);
         }
         let placed = (change.groups.iter_mut())
@@ -295,7 +299,7 @@ impl Directory {
         // Authorities are the CAs of the group's client certificates.
         self.update_authorities(&mut new, request.authority.as_ref())?;
         self.update_placement(&mut new, request)?;
-        self.check(Some(old), &new)?;
+        self.validate_group(Some(old), &new)?;
         if request.name.is_none() {
             return Ok(Change::of_group(old, new));
         }
@@ -306,8 +310,8 @@ impl Directory {
                 label(old)
             )));
         }
-        // `fenced` adds the pending fence for the rename. A forced change does not wait until the group has logged it.
-        self.fenced(old, new, Fencing::of(request.is_forced))
+        // `change_with_fence` adds the pending fence for the rename. A forced change does not wait until the group has logged it.
+        self.change_with_fence(old, new, Fencing::of(request.is_forced))
     }
 
     /// Returns the number of voters that the group has when the planner manages it. A pinned (manually placed) group with one
@@ -379,8 +383,8 @@ impl Directory {
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
-        // `check_voters` validates a count, and returns its second argument for a count of 0. The destination's length thus wins.
-        let voters = check_voters(destination_count, check_voters(request.voters, 0)?)?;
+        // `voters_or_default` validates a count, and returns its second argument for a count of 0. The destination's length thus wins.
+        let voters = voters_or_default(destination_count, voters_or_default(request.voters, 0)?)?;
         if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
         {
             return Err(Status::invalid_argument(
@@ -413,23 +417,23 @@ impl Directory {
         name: &str,
         predicate: fn(&GroupRecord) -> bool,
     ) -> Option<&GroupRecord> {
-        let deleted =
+        let candidates =
             (self.catalog.groups()).filter(|group| group.name == name && predicate(group));
-        deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
+        candidates.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group).or_else(|status| {
             let is_name_free = self.catalog.named(&request.group).is_empty();
-            let deleted = self.last_deleted(&request.group, |group| !is_live(group));
-            deleted
+            let last_deleted = self.last_deleted(&request.group, |group| !is_live(group));
+            last_deleted
                 .filter(|_| is_name_free && !request.group.is_empty())
                 .ok_or(status)
         })?;
         let mut new = old.clone();
         if is_live(old) {
-            new = self.deleted(old);
+            new = self.marked_as_deleted(old);
             new.successor = 0;
         }
         if request.is_immediate || old.state() == State::Creating {
@@ -437,15 +441,15 @@ impl Directory {
         }
         // An import that has not started needs no fence, because it has neither a log nor a tenant.
         let is_unstarted = old.state() == State::Creating && old.predecessor != 0;
-        self.fenced(old, new, Fencing::of(request.is_forced || is_unstarted))
+        self.change_with_fence(old, new, Fencing::of(request.is_forced || is_unstarted))
     }
 
     /// Reactivates a deleted group that has not been purged yet.
     pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
-        let deleted = self.last_deleted(&request.group, |group| {
+        let last_deleted = self.last_deleted(&request.group, |group| {
             group.state() == State::Deleted && group.successor == 0
         });
-        let old = match deleted.filter(|_| !request.group.is_empty()) {
+        let old = match last_deleted.filter(|_| !request.group.is_empty()) {
             Some(group) => group,
             None => self.find_tenant_group(&request.group)?,
         };
@@ -471,9 +475,9 @@ impl Directory {
             if !request.name.is_empty() {
                 new.name.clone_from(&request.name);
             }
-            self.drop_taken_port(&mut new);
+            self.clear_port_if_taken(&mut new);
         }
-        self.check(Some(old), &new)?;
-        self.fenced(old, new, Fencing::Logged)
+        self.validate_group(Some(old), &new)?;
+        self.change_with_fence(old, new, Fencing::Logged)
     }
 }

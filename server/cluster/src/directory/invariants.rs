@@ -19,7 +19,7 @@ impl Directory {
         self.catalog.check_indexes();
         for node in self.catalog.nodes() {
             assert!(node.revision <= self.cluster().revision, "{node:?}");
-            assert!(self.observed.contains_key(&node.node_id), "{node:?}");
+            assert!(self.node_statuses.contains_key(&node.node_id), "{node:?}");
         }
         for group in self.catalog.groups() {
             self.check_record(group);

@@ -37,7 +37,7 @@ const REASONS: [(Reason, planner::Reason); 7] = [
 
 /// The progress of a move, as the group's leader has last reported it.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct MoveProgress {
     /// The revision of the record that describes the move.
     revision: u64,
     pub percent: u32,
@@ -105,9 +105,9 @@ impl Directory {
             (is_resized && !is_directory(group.group_id))
                 || group.destination.iter().any(|it| is_unusable(group, *it))
         };
-        // `requested` has the ids of the groups with a destination.
+        // `groups_with_destination` has the ids of the groups with a destination.
         let groups = self
-            .requested
+            .groups_with_destination
             .iter()
             .filter_map(|id| self.catalog.group(*id));
         for old in groups.filter(has_invalid_destination) {
@@ -120,9 +120,12 @@ impl Directory {
     pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         // `led` is the time for which this node has led the directory.
         let now = self.now.led;
-        let retryable = self.stalled.iter().filter(|(_, until)| **until <= now);
+        let retryable = self
+            .stalled_moves
+            .iter()
+            .filter(|(_, until)| **until <= now);
         for group in retryable.map(|(group, _)| *group).collect::<Vec<_>>() {
-            self.stalled.remove(&group);
+            self.stalled_moves.remove(&group);
             if !changed.contains_key(&group) {
                 self.update_planner_group(group);
             }
@@ -131,7 +134,7 @@ impl Directory {
         for (&group, progress) in &mut self.moves {
             if progress.since + STALL_TIMEOUT <= now {
                 progress.since = now;
-                self.stalled.insert(group, now + STALL_TIMEOUT);
+                self.stalled_moves.insert(group, now + STALL_TIMEOUT);
                 steps.push(Step::Undo(group));
             }
         }
@@ -171,12 +174,12 @@ impl Directory {
     /// Passes a group's committed record to the planner.
     pub(super) fn update_planner_group(&mut self, id: u32) {
         if let Some(record) = self.catalog.group(id).cloned() {
-            self.update_planner(&record);
+            self.update_planner_record(&record);
         }
     }
 
     /// Passes a record to the planner, and updates the tracking of its move and its deletion.
-    pub(super) fn update_planner(&mut self, group: &GroupRecord) {
+    pub(super) fn update_planner_record(&mut self, group: &GroupRecord) {
         let id = group.group_id;
         if group.r#move.is_none() || group.state() == State::Purged {
             self.moves.remove(&id);
@@ -185,35 +188,38 @@ impl Directory {
             .get(&id)
             .is_none_or(|known| known.revision != group.revision)
         {
-            let progress = Progress {
+            let progress = MoveProgress {
                 revision: group.revision,
                 since: self.now.led,
-                ..Progress::default()
+                ..MoveProgress::default()
             };
             self.moves.insert(id, progress);
         }
         if group.destination.is_empty() {
-            self.requested.remove(&id);
+            self.groups_with_destination.remove(&id);
         } else {
-            self.requested.insert(id);
+            self.groups_with_destination.insert(id);
         }
         self.track_deletion(group);
         // A `Hold` is a reason why the planner must not move the group's replicas.
         let hold = match group.state() {
             State::Purged => {
-                self.bytes.remove(&id);
+                self.group_bytes.remove(&id);
                 return self.planner.remove_group(id);
             }
             State::Creating => Some(Hold::Creating),
             _ if group.is_pinned => Some(Hold::Pinned),
-            _ => self.stalled.contains_key(&id).then_some(Hold::Stalled),
+            _ => self
+                .stalled_moves
+                .contains_key(&id)
+                .then_some(Hold::Stalled),
         };
         let planner_group = planner::Group {
             wanted: group.voters as usize,
             voters: group.nodes.clone(),
             moving: group.r#move.map(to_planner_move),
             destination: group.destination.clone(),
-            bytes: self.bytes.get(&id).copied().unwrap_or(0),
+            bytes: self.group_bytes.get(&id).copied().unwrap_or(0),
             hold,
             is_essential: is_directory(id),
         };

@@ -16,7 +16,7 @@ use multiraft_server_planner::{self as planner, Health, Planner};
 use tonic::Status;
 
 use super::Directory;
-use crate::internal::seats::share_seat;
+use crate::internal::seats::is_same_machine;
 use crate::{Change, address, position};
 
 /// The lengths of silence at which a node's health gets worse. A shorter `--dead-after` makes the node dead without these steps.
@@ -26,7 +26,7 @@ const ABSENT_AFTER: Duration = Duration::from_secs(30);
 
 /// The leader's in-memory state for one node. Its times are on the clock `Now::led`, which measures how long this leader has led.
 #[derive(Debug, Default)]
-pub(super) struct Observed {
+pub(super) struct NodeStatus {
     /// The time of the node's last report. Before the first report, the time at which this leader learnt of the node.
     pub since: Duration,
     /// The time from which `--dead-after` counts at the earliest. `observe_node` restarts it when many nodes have failed at once.
@@ -49,7 +49,7 @@ pub fn reused_id(node: u32) -> String {
 
 /// Assigns a new node to a cell (a set of nodes that share groups), and adds it to the planner. `predecessor` is the node that had
 /// the same address before.
-pub(crate) fn with_cell(
+pub(crate) fn add_to_planner(
     planner: &mut Planner,
     node: NodeRecord,
     predecessor: Option<u32>,
@@ -94,20 +94,20 @@ impl Directory {
     }
 
     /// Returns the time since the node's last report.
-    pub(super) fn silence(&self, node: u32) -> Duration {
+    pub(super) fn time_since_report(&self, node: u32) -> Duration {
         let since = self
-            .observed
+            .node_statuses
             .get(&node)
             .map_or(self.now.led, |observed| observed.since);
         self.now.led.saturating_sub(since)
     }
 
     pub(super) fn report(&self, node: u32) -> Option<&ReportRequest> {
-        self.observed.get(&node)?.report.as_ref()
+        self.node_statuses.get(&node)?.report.as_ref()
     }
 
     pub(super) fn has_failed(&self, node: u32) -> bool {
-        self.observed
+        self.node_statuses
             .get(&node)
             .is_some_and(|observed| observed.has_failed)
     }
@@ -115,7 +115,7 @@ impl Directory {
     pub(super) fn health(&self, node: u32) -> Health {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
         let dead_timer_start = self
-            .observed
+            .node_statuses
             .get(&node)
             .map(|observed| observed.dead_timer_start);
         let is_confirmed = || {
@@ -125,7 +125,7 @@ impl Directory {
         };
         let has_dead_timer_expired =
             || dead_timer_start.unwrap_or_default() + dead_after <= self.now.led || is_confirmed();
-        match self.silence(node) {
+        match self.time_since_report(node) {
             long if long >= dead_after && has_dead_timer_expired() => Health::Dead,
             long if long >= ABSENT_AFTER => Health::Absent,
             long if long >= SILENT_AFTER => Health::Silent,
@@ -140,12 +140,13 @@ impl Directory {
 
     /// Whether the first report of some node may still arrive. Replicas that are placed before then would avoid a healthy node.
     pub fn awaits_reports(&self) -> bool {
-        (self.unheard())
-            .any(|node| self.silence(node.node_id) < LATE_AFTER && !self.has_failed(node.node_id))
+        (self.nodes_not_up()).any(|node| {
+            self.time_since_report(node.node_id) < LATE_AFTER && !self.has_failed(node.node_id)
+        })
     }
 
     /// Returns the nodes that are not up. They may not know yet that they were enrolled, or that the directory was recovered.
-    pub fn unheard(&self) -> impl Iterator<Item = &NodeRecord> {
+    pub(crate) fn nodes_not_up(&self) -> impl Iterator<Item = &NodeRecord> {
         (self.unretired_nodes()).filter(|node| self.health(node.node_id) != Health::Up)
     }
 
@@ -174,13 +175,13 @@ impl Directory {
         // zone would get the replicas of the nodes that start a little later.
         if !was_up && !report.has_failed && self.planner.guarded_cells().contains(&cell) {
             for peer in self.catalog.nodes().filter(|peer| peer.cell == cell) {
-                self.observed
+                self.node_statuses
                     .entry(peer.node_id)
                     .or_default()
                     .dead_timer_start = self.now.led;
             }
         }
-        let observed = self.observed.entry(node.node_id).or_default();
+        let observed = self.node_statuses.entry(node.node_id).or_default();
         observed.copy = position(copy);
         observed.has_failed = report.has_failed;
         let is_working = !report.has_failed;
@@ -205,9 +206,9 @@ impl Directory {
     /// Passes the current state of all nodes to the planner.
     pub(super) fn update_planner_nodes(&mut self) {
         for node in self.catalog.nodes() {
-            self.observed.entry(node.node_id).or_insert(Observed {
+            self.node_statuses.entry(node.node_id).or_insert(NodeStatus {
                 since: self.now.led,
-                ..Observed::default()
+                ..NodeStatus::default()
             });
         }
         let down_by_address = self.down_nodes_by_address();
@@ -265,7 +266,7 @@ impl Directory {
             // machine is up.
             let is_superseded = self.health(old.node_id) == Health::Dead
                 && (self.unretired_nodes())
-                    .any(|it| share_seat(old, it) && self.health(it.node_id) == Health::Up);
+                    .any(|it| is_same_machine(old, it) && self.health(it.node_id) == Health::Up);
             let has_no_replicas = self.catalog.replicas(node.node_id) == 0;
             match node.wish() {
                 Wish::Maintenance => self.count_down_maintenance(&mut node),
@@ -313,7 +314,7 @@ impl Directory {
                     .map(|other| other.node_id);
                 change
                     .nodes
-                    .push(with_cell(&mut self.planner, node, predecessor));
+                    .push(add_to_planner(&mut self.planner, node, predecessor));
             }
         }
         Ok(change)

@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::Directory;
 use super::fences::Fencing;
-use super::groups::{allocate_group_id, purged};
+use super::groups::{allocate_group_id, to_tombstone};
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list};
 
@@ -61,7 +61,7 @@ impl Directory {
     /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group_id.to_string())?;
-        self.check_upgraded("replace")?;
+        self.check_all_nodes_support("replace")?;
         let fencing = Fencing::of(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
         match (request.importer, request.successor) {
@@ -102,7 +102,7 @@ impl Directory {
     }
 
     /// Fails if a node runs a release that does not support this operation.
-    pub(super) fn check_upgraded(&self, operation: &str) -> Result<(), Status> {
+    pub(super) fn check_all_nodes_support(&self, operation: &str) -> Result<(), Status> {
         let older = self.catalog.nodes_on_older_release();
         if older.is_empty() {
             return Ok(());
@@ -161,12 +161,12 @@ impl Directory {
             policy: import.policy.map(|policy| Policy { port: 0, ..policy }),
             ..import
         };
-        // `check` validates the new record. Its name must be free.
-        self.check(None, &new)?;
+        // `validate_group` validates the new record. Its name must be free.
+        self.validate_group(None, &new)?;
         let mut change = Change::of_group(&GroupRecord::default(), new);
         change.cluster = Some(cluster);
         let leftovers = self.catalog.groups().filter(|group| is_leftover(group));
-        change.groups.extend(leftovers.cloned().map(purged));
+        change.groups.extend(leftovers.cloned().map(to_tombstone));
         Ok(change)
     }
 
@@ -198,7 +198,7 @@ impl Directory {
             successor: id,
             ..old.clone()
         };
-        let mut change = self.fenced(old, sealed, fencing)?;
+        let mut change = self.change_with_fence(old, sealed, fencing)?;
         change.groups.push(new);
         Ok(change)
     }
@@ -243,12 +243,12 @@ impl Directory {
             is_live(old) && new.tenant_id == new.group_id,
             "a tenant has one group, and a group one tenant"
         );
-        let deleted = GroupRecord {
+        let replaced = GroupRecord {
             successor: new.group_id,
             pending: None,
-            ..self.deleted(old)
+            ..self.marked_as_deleted(old)
         };
-        let mut change = Change::of_group(old, deleted);
+        let mut change = Change::of_group(old, replaced);
         change.groups.push(GroupRecord {
             // A pinned group was placed by hand, so the import keeps the number of voters that `prepare_import` has chosen.
             voters: if old.is_pinned {

@@ -12,7 +12,7 @@ use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
 use tonic::Status;
 
 use super::replacement::{is_import, refuse, with_tenant_of};
-use super::{Directory, check_voters};
+use super::{Directory, voters_or_default};
 use crate::internal::tenant_of;
 use crate::record::label;
 use crate::{Change, is_live};
@@ -41,7 +41,7 @@ impl Directory {
     /// import's record. A request with an import's id gives that group to the tenant.
     pub(crate) fn restore_group(&self, request: &RestoreGroupRequest) -> Result<Change, Status> {
         // All nodes must run a release that supports restores.
-        self.check_upgraded("restore")?;
+        self.check_all_nodes_support("restore")?;
         let mut wanted = GroupRecord {
             group_id: 0,
             state: State::Active.into(),
@@ -78,9 +78,9 @@ impl Directory {
             self.update_authorities(&mut wanted, None)?;
         }
         let warning = self
-            .drop_taken_port(&mut wanted)
+            .clear_port_if_taken(&mut wanted)
             .map(|cause| format!("the group has no port, because {}", cause.message()));
-        self.check(None, &wanted)?;
+        self.validate_group(None, &wanted)?;
         // An importer of 0 means that the request names none.
         match (request.importer, import) {
             (importer @ 1.., None) => self.prepare_restore(&wanted, importer),
@@ -144,7 +144,7 @@ impl Directory {
 
     /// Performs the first step: it records a new import on the node `importer`.
     fn prepare_restore(&self, wanted: &GroupRecord, importer: u32) -> Result<Change, Status> {
-        let voters = check_voters(self.managed_voters(wanted), self.cluster().default_voters)?;
+        let voters = voters_or_default(self.managed_voters(wanted), self.cluster().default_voters)?;
         let import = GroupRecord {
             voters,
             policy: wanted.policy,

@@ -116,8 +116,8 @@ impl Directory {
     ///
     /// An outcast (a member that a quorum recovery has left out) may join again once its replica is gone. A voter without a
     /// replica is removed, and the planner then adds a new voter.
-    pub(super) fn apply_absences(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        for ((id, node), revision) in std::mem::take(&mut self.absences) {
+    pub(super) fn handle_missing_replicas(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
+        for ((id, node), revision) in std::mem::take(&mut self.missing_replicas) {
             // A report about an older revision of the record is ignored. `None` marks a report that was accepted earlier and kept.
             let old = changed.get(&id).or(self.catalog.group(id));
             let Some(old) = old.filter(|old| {
@@ -143,7 +143,7 @@ impl Directory {
                 // The report is kept until that move is gone. Otherwise: 1. the move is undone; 2. the planner starts it again
                 // before the node's next report; 3. this repeats for ever.
                 if current_move.is_some_and(|step| step.from != node) {
-                    self.absences.insert((id, node), None);
+                    self.missing_replicas.insert((id, node), None);
                 }
             }
             if new != *old {

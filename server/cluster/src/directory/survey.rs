@@ -40,7 +40,8 @@ impl Directory {
                 (Health::Silent | Health::Absent, _) => DisplayedHealth::Silent,
                 (Health::Dead, _) => DisplayedHealth::Dead,
             });
-            node.silence_millis = u64::try_from(self.silence(id).as_millis()).unwrap_or(u64::MAX);
+            node.silence_millis =
+                u64::try_from(self.time_since_report(id).as_millis()).unwrap_or(u64::MAX);
             if let Some(report) = self.report(id) {
                 node.leaders = if node.health() == DisplayedHealth::Up {
                     report.leaders
@@ -113,7 +114,7 @@ impl Directory {
             group_id,
             name: self.display_name(group_id),
             r#move: Some(step),
-            bytes: self.bytes.get(&group_id).copied().unwrap_or(0),
+            bytes: self.group_bytes.get(&group_id).copied().unwrap_or(0),
             ..MoveState::default()
         }
     }

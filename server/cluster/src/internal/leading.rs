@@ -66,7 +66,7 @@ pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
         .filter(is_retired)
         .filter(has_unused_address);
     let nodes = directory
-        .unheard()
+        .nodes_not_up()
         .chain(retired)
         .filter_map(|node| NodeId::new(node.node_id));
     nodes.filter(|node| *node != leader).collect()

@@ -40,7 +40,7 @@ pub enum Round {
 
 /// A member to which a call could be forwarded, with the facts that rank it. The name is unrelated to Raft elections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate {
+pub struct MemberFacts {
     /// The member.
     pub node: NodeId,
     /// Whether the last dial to the member has failed, or a ping is overdue.
@@ -54,7 +54,7 @@ pub struct Candidate {
 /// Whether a node is a voter of the group, and is not being removed by a replica move.
 ///
 /// A replica that is being removed should not serve: it would not learn the outcome of a write that it has passed to its leader.
-pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
+pub fn is_staying_voter(record: &GroupRecord, node: NodeId) -> bool {
     let node = node.get();
     record.nodes.contains(&node) && record.r#move.is_none_or(|step| step.from != node)
 }
@@ -62,7 +62,8 @@ pub fn stays(record: &GroupRecord, node: NodeId) -> bool {
 /// Whether a node serves its own client without trying another member. `record` is the group's record, if the group is live.
 pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
     // The operator manages the members of a pinned group, so its record is not checked.
-    own == Fitness::Fit && record.is_none_or(|record| record.is_pinned || stays(record, node))
+    own == Fitness::Fit
+        && record.is_none_or(|record| record.is_pinned || is_staying_voter(record, node))
 }
 
 /// Returns the voters of a record that `node` can forward to.
@@ -72,8 +73,8 @@ pub fn other_voters(record: &GroupRecord, node: NodeId) -> impl Iterator<Item = 
 }
 
 /// Returns the key by which members are sorted for the first round. The lowest key is tried first.
-pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<> {
-    let is_leaving = record.is_some_and(|record| !stays(record, member.node));
+pub fn rank(member: MemberFacts, record: Option<&GroupRecord>) -> impl Ord + use<> {
+    let is_leaving = record.is_some_and(|record| !is_staying_voter(record, member.node));
     let is_not_preferred_leader = record.and_then(preferred_leader) != Some(member.node);
     (
         member.is_down,
@@ -85,7 +86,7 @@ pub fn rank(member: Candidate, record: Option<&GroupRecord>) -> impl Ord + use<>
 }
 
 /// Whether a member with this fitness accepts a forwarded call in this round.
-pub fn takes(fitness: Fitness, round: Round) -> bool {
+pub fn accepts_call(fitness: Fitness, round: Round) -> bool {
     match round {
         Round::First => fitness == Fitness::Fit,
         Round::LastResort => fitness != Fitness::Unable,
@@ -164,7 +165,7 @@ mod tests {
             members.sort_by_key(|&node| {
                 let (is_down, is_near) = (node.get() == down, node.get() == 4);
                 rank(
-                    Candidate {
+                    MemberFacts {
                         node,
                         is_down,
                         was_recently_slow: node.get() == slow,

@@ -17,7 +17,7 @@ fn are_ids_of_one_seat(one: u32, other: u32) -> bool {
 }
 
 /// Whether two nodes are different disks of one seat.
-pub fn share_seat(one: &NodeRecord, other: &NodeRecord) -> bool {
+pub fn is_same_machine(one: &NodeRecord, other: &NodeRecord) -> bool {
     are_ids_of_one_seat(one.node_id, other.node_id) && one.raft_address == other.raft_address
 }
 

@@ -3,7 +3,9 @@
 use multiraft_engine::space::Priority;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_server_cluster::internal::health::Lookups;
-use multiraft_server_cluster::internal::route::{Fitness, Round, last_resorts, serves_here, takes};
+use multiraft_server_cluster::internal::route::{
+    Fitness, Round, accepts_call, last_resorts, serves_here,
+};
 use rand::prelude::*;
 
 use crate::driver::View;
@@ -160,7 +162,7 @@ impl World {
             .collect();
         if let Some((member, _)) = offers
             .iter()
-            .find(|(_, fitness)| takes(*fitness, Round::First))
+            .find(|(_, fitness)| accepts_call(*fitness, Round::First))
         {
             return (*member, Round::First);
         }

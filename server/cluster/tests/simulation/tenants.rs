@@ -5,7 +5,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_kv::fence;
 use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::internal::names;
-use multiraft_server_cluster::internal::route::{self, Candidate, Fitness, Round};
+use multiraft_server_cluster::internal::route::{self, Fitness, MemberFacts, Round};
 use multiraft_server_cluster::internal::steward::Replicas;
 use multiraft_server_cluster::position;
 use prost::Message;
@@ -105,7 +105,7 @@ impl World {
             .collect();
         members.sort_by_key(|&member| {
             route::rank(
-                Candidate {
+                MemberFacts {
                     node: member,
                     is_down: !node.engine.is_connected(member),
                     was_recently_slow: false,
@@ -145,7 +145,7 @@ impl World {
         self.send(id, member, move |world| {
             let group = world.find(member, &offer.call.choice);
             let fitness = group.map_or(Fitness::Unable, |group| world.fitness(member, group));
-            if let Some(group) = group.filter(|_| route::takes(fitness, offer.round)) {
+            if let Some(group) = group.filter(|_| route::accepts_call(fitness, offer.round)) {
                 return world.serve(member, group, offer.call);
             }
             offer.declined.push((member, fitness));

@@ -23,7 +23,7 @@ use crate::access::{audit_refusal, caller};
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::local::HostBackend;
-use crate::groups::route::PortGroup;
+use crate::groups::route::DedicatedPort;
 use crate::groups::{Backend, Gate};
 use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
@@ -39,7 +39,7 @@ const AUDIT_RATE_PERIOD: Duration = Duration::from_secs(30);
 /// Refuses a request that arrived on a port dedicated to one group. Such a port serves only etcd's API.
 pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     match extensions.get() {
-        Some(PortGroup(group)) => Err(Status::permission_denied(format!(
+        Some(DedicatedPort(group)) => Err(Status::permission_denied(format!(
             "this port serves etcd's API for group {group} alone: use the node's API port"
         ))),
         None => Ok(()),

@@ -108,7 +108,10 @@ impl Connection {
 
     /// As [`Self::call`], for a call that is safe to repeat at another member of the group.
     /// The call is abandoned as soon as the peer counts as down.
-    pub async fn try_call(self, request: Request<Body>) -> Result<Response<Body>, CallFailure> {
+    pub async fn call_until_peer_is_down(
+        self,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, CallFailure> {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
             biased;

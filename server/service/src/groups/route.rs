@@ -23,7 +23,7 @@ pub struct Authority(pub String);
 
 /// Marks a request that arrived at a group's dedicated port. It is stored in the request's extensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PortGroup(pub GroupId);
+pub(crate) struct DedicatedPort(pub GroupId);
 
 /// The rules by which a request selects its group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
 }
 
 /// Converts the `group=` query parameter to gRPC metadata, so that an HTTP page selects its group by the same rules as a call.
-pub(crate) fn metadata_of<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
+pub(crate) fn metadata_from_query<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
     let mut metadata = MetadataMap::new();
     if let Some(group) = group_in_query(request.uri()) {
         let group = group

@@ -67,7 +67,7 @@ use crate::admission::{Admission, request_body};
 use crate::error::{BackendError, ELSEWHERE};
 use crate::groups::convert;
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::route::{PortGroup, Routes, keep_authority};
+use crate::groups::route::{DedicatedPort, Routes, keep_authority};
 use crate::methods::{self, Kind, Method, Shape, is_grpc};
 use crate::telemetry::calls::{Call, CallMetrics, code_in};
 
@@ -136,8 +136,8 @@ impl<K: DirectKvService> Dispatcher<K> {
         };
         let client_retries =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
-        // A lock or election call (`Recipe`) is not retried, because its first attempt may already have joined the wait queue.
-        let may_retry = client_retries && method.kind != Kind::Recipe;
+        // A lock or election call (`LockOrElection`) is not retried, because its first attempt may already have joined the wait queue.
+        let may_retry = client_retries && method.kind != Kind::LockOrElection;
         let is_unary_kv_call =
             is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let kv_service = self.kv_service.as_ref();
@@ -263,7 +263,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         }
         identified.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
         if let Some(group) = client.group {
-            request.extensions_mut().insert(PortGroup(group));
+            request.extensions_mut().insert(DedicatedPort(group));
         }
         keep_authority(request);
         let routes = self.routes.as_ref();
@@ -292,11 +292,11 @@ impl<K: DirectKvService> Dispatcher<K> {
         let protocol = if is_json {
             Protocol::Json
         } else if !is_grpc(request) {
-            Protocol::Page
+            Protocol::HttpPage
         } else if retries_refused_streams(request.headers()) {
-            Protocol::BalancedGrpc
+            Protocol::OfficialGrpc
         } else {
-            Protocol::Grpc
+            Protocol::OtherGrpc
         };
         match forwarder.route(request, method, protocol) {
             Ok(None) => Target::Local,
@@ -632,7 +632,7 @@ mod tests {
             .unwrap();
         request.extensions_mut().insert(Arc::clone(&resolved));
         // The port now selects another group. The handler sees that group only once the cached resolution has expired.
-        request.extensions_mut().insert(PortGroup(GROUPS[1]));
+        request.extensions_mut().insert(DedicatedPort(GROUPS[1]));
         let reply = Box::pin(async move {
             assert_eq!(gate.sender(&request).unwrap().0, GROUPS[0]);
             tokio::task::yield_now().await;

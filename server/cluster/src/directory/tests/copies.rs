@@ -149,8 +149,8 @@ fn a_voter_without_a_replica_leaves_only_a_managed_group_that_keeps_a_quorum() {
             (it.nodes, it.is_pinned) = ((1..=voters).collect(), is_pinned);
         });
         let (revision, mut changed) = (directory.cluster().revision - age, BTreeMap::new());
-        directory.absences = [((FIRST_GROUP_ID, 1), Some(revision))].into();
-        directory.apply_absences(&mut changed);
+        directory.missing_replicas = [((FIRST_GROUP_ID, 1), Some(revision))].into();
+        directory.handle_missing_replicas(&mut changed);
         let step = changed.get(&FIRST_GROUP_ID).and_then(|it| it.r#move);
         assert_eq!(step.map(|it| it.from), want, "{case:?}");
     }

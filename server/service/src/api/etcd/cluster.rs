@@ -38,7 +38,7 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::convert::role_of;
 use crate::groups::gate::Gate;
-use crate::groups::route::{Authority, PortGroup, host_of};
+use crate::groups::route::{Authority, DedicatedPort, host_of};
 use crate::operations::{OnRefusal, Operations, is_unstarted, url_exists};
 
 const NOT_IN_SYNC: &str =
@@ -82,7 +82,7 @@ impl<B: Backend> ClusterService<B> {
         request: &Request<T>,
         authority: Option<&str>,
     ) -> Result<GroupSelection, Status> {
-        if let Some(PortGroup(group)) = request.extensions().get() {
+        if let Some(DedicatedPort(group)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
         }

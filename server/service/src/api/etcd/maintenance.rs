@@ -35,7 +35,7 @@ use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::route::PortGroup;
+use crate::groups::route::DedicatedPort;
 use crate::groups::status::refused;
 use crate::methods::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::operations::Operations;
@@ -267,7 +267,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         // On a node that replaces an etcd member, the user `root` is the operator. On other nodes, the caller needs the operator
         // role, and must not use a port that is dedicated to one group.
         let is_operator = self.gate.mode().is_root_operator()
-            || (request.extensions().get::<PortGroup>().is_none()
+            || (request.extensions().get::<DedicatedPort>().is_none()
                 && self
                     .gate
                     .check_role(request.extensions(), Role::Operate)

@@ -26,7 +26,7 @@ use crate::api::etcd::ETCD_VERSION;
 use crate::config::Role;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
-use crate::groups::route::{PortGroup, metadata_of};
+use crate::groups::route::{DedicatedPort, metadata_from_query};
 
 /// A load balancer may check with `OPTIONS`. `GET` includes `HEAD`.
 const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
@@ -103,19 +103,19 @@ fn metrics_scope<B: Backend>(
     gate: &Gate<B>,
     request: &Request,
 ) -> Result<(Option<GroupId>, bool), Status> {
-    let (metadata, extensions) = (metadata_of(request)?, request.extensions());
+    let (metadata, extensions) = (metadata_from_query(request)?, request.extensions());
     let is_selected = gate
         .named(&metadata, extensions)
         .is_ok_and(|group_ref| group_ref.is_some());
     let role = gate.check_role(extensions, Role::Read);
-    let includes_node_series = role.is_ok() && extensions.get::<PortGroup>().is_none();
+    let includes_node_series = role.is_ok() && extensions.get::<DedicatedPort>().is_none();
     match role {
         // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
-        // `meant_by` returns the selected group, or the default one.
+        // `group_of_page` returns the selected group, or the default one.
         Ok(()) => Ok((
-            Some(gate.meant_by(&metadata, extensions)?),
+            Some(gate.group_of_page(&metadata, extensions)?),
             includes_node_series,
         )),
         // `resolve` also checks that the client may access the group. Its callback for a refusal is not needed here.
@@ -245,7 +245,7 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
     // The catalog is this node's copy of the cluster's metadata.
     let catalog = gate.backend().records().read();
-    let is_selected = gate.selects_group(&metadata_of(request).ok()?, request.extensions());
+    let is_selected = gate.selects_group(&metadata_from_query(request).ok()?, request.extensions());
     let default = gate
         .default_group()
         .ok()
@@ -279,7 +279,7 @@ fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
 
 /// Returns the group that the query, the port or the host name selects.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
-    gate.meant_by(&metadata_of(request)?, request.extensions())
+    gate.group_of_page(&metadata_from_query(request)?, request.extensions())
 }
 
 fn as_text(health: Result<(), Status>) -> Response {

@@ -11,7 +11,7 @@ use multiraft_proto::cluster::node_state::Health as Observed;
 use multiraft_proto::cluster::{Blocked, GroupRecord, NodeRecord, NodeState, SurveyResponse};
 use multiraft_proto::console::{Health, Node, Problem, Remedy};
 use multiraft_server_client::text::groups;
-use multiraft_server_cluster::internal::seats::share_seat;
+use multiraft_server_cluster::internal::seats::is_same_machine;
 use multiraft_server_cluster::is_live;
 
 use super::{MAX_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
@@ -166,7 +166,7 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
-    let successor = later.find(|it| share_seat(former, it) && is_up(it.node_id, nodes))?;
+    let successor = later.find(|it| is_same_machine(former, it) && is_up(it.node_id, nodes))?;
     let title = format!(
         "Node {id} lost its disk, and heals as {}",
         successor.node_id

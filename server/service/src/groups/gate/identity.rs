@@ -20,7 +20,7 @@ use crate::access::{audit_refusal, unidentified_error};
 use crate::config::Role;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
-use crate::groups::route::PortGroup;
+use crate::groups::route::DedicatedPort;
 
 /// A group, and the name by which a certificate or a request has selected it. The name is `None` if only the id was given.
 type SelectedGroup = (GroupId, Option<Arc<str>>);
@@ -61,8 +61,8 @@ impl<B: Backend> Gate<B> {
         self.select_group(certified, metadata, extensions)
     }
 
-    /// Returns the group that a health check refers to. A client with any role on the node may check any group.
-    pub fn meant_by(
+    /// Returns the group of a request for a health or metrics page. A client with any role on the node may ask about any group.
+    pub(crate) fn group_of_page(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
@@ -135,7 +135,7 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
-        let port_group = extensions.get().map(|&PortGroup(group)| group);
+        let port_group = extensions.get().map(|&DedicatedPort(group)| group);
         let Some(group) = port_group.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);
         };
@@ -171,17 +171,17 @@ Status::invalid_argument(format!(
 
     /// Returns every reference to a group in a request and in its client's certificate, unresolved. If there is none, returns the
     /// default group.
-    pub(crate) fn choices(
+    pub(crate) fn group_refs(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Vec<GroupRef>, Status> {
-        let mut choices = self.group_refs_in_certificate(extensions)?;
-        choices.extend(self.named(metadata, extensions)?);
-        if choices.is_empty() {
-            choices.push(self.default_group()?);
+        let mut group_refs = self.group_refs_in_certificate(extensions)?;
+        group_refs.extend(self.named(metadata, extensions)?);
+        if group_refs.is_empty() {
+            group_refs.push(self.default_group()?);
         }
-        Ok(choices)
+        Ok(group_refs)
     }
 
     /// Returns the groups that a client's certificate names, by host name or by tenant id.

@@ -24,7 +24,7 @@ pub(super) fn serve_until_abandoned(
         tokio::select! {
             biased;
             response = reply => response,
-            status = forwarder.abandoned(group, method) => Ok(status.into_http()),
+            status = forwarder.wait_until_abandoned(group, method) => Ok(status.into_http()),
         }
     })
 }

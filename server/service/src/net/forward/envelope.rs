@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::groups::gate::NEEDS_LEADER;
-use crate::groups::route::{Authority, PortGroup};
+use crate::groups::route::{Authority, DedicatedPort};
 use crate::methods::is_group_page;
 
 /// The headers in which clients send tokens.
@@ -28,7 +28,7 @@ pub(super) const AUTHORITY: &str = "multiraft-authority";
 /// The id of the directory (the cluster's metadata group) in which the sender has looked up the receiving node.
 pub(super) const DIRECTORY: &str = "multiraft-directory";
 /// Present if the client has connected to a port that is dedicated to the group.
-pub(super) const OWN_PORT: &str = "multiraft-own-port";
+pub(super) const DEDICATED_PORT: &str = "multiraft-own-port";
 
 /// The overhead of a header, in addition to its name and value (RFC 9113 §6.5.2).
 const FIELD_OVERHEAD_BYTES: usize = 32;
@@ -72,12 +72,12 @@ impl Credentials {
             }
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
-        let own_port_flag = head.extensions.get().map(|PortGroup(_)| "1".to_owned());
+        let own_port_flag = head.extensions.get().map(|DedicatedPort(_)| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),
             (CLIENT, Some(self.from.to_string())),
             (AUTHORITY, authority),
-            (OWN_PORT, own_port_flag),
+            (DEDICATED_PORT, own_port_flag),
         ] {
             if let Some(text) = text {
                 let value = text.try_into();

@@ -12,19 +12,19 @@ use axum::http::{HeaderValue, Request};
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::GROUP_METADATA;
 use multiraft_server_cluster::internal::health::Obstacle;
-use multiraft_server_cluster::internal::route::{Fitness, Round, takes};
+use multiraft_server_cluster::internal::route::{Fitness, Round, accepts_call};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tonic::Status;
 
-use super::envelope::{AUTHORITY, CERTIFICATE, DIRECTORY, OWN_PORT};
+use super::envelope::{AUTHORITY, CERTIFICATE, DEDICATED_PORT, DIRECTORY};
 use super::{DECLINED, Forwarder, LAST_RESORT, LEADS, SICK, with_flag, with_metadata};
 use crate::access::Principal;
 use crate::access::certificate::ClientCertificate;
 use crate::error::BackendError;
 use crate::groups::Backend;
 use crate::groups::gate::call::ResolvedCall;
-use crate::groups::route::{Authority, PortGroup};
+use crate::groups::route::{Authority, DedicatedPort};
 use crate::methods::{Kind, Method, is_group_page};
 
 /// How long a verified certificate chain stays cached, unless the node's CAs or revocation lists change.
@@ -66,7 +66,7 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the caller must run [`Self::abandoned`] beside the call, to end it if the replica stalls.
+    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] beside the call, to end it if the replica stalls.
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
@@ -98,7 +98,7 @@ impl Forwarder {
         // cluster with a directory.
         let is_page = is_group_page(request.uri().path());
         let is_routed = method.is_etcd_api() || method.role().is_some() || is_page;
-        if !(method.is_forwardable() || (is_routed && self.agent.is_enrolled())) {
+        if !(method.is_for_any_member() || (is_routed && self.agent.is_enrolled())) {
             return Err(Status::permission_denied("this call cannot be forwarded"));
         }
         let (gate, certificate) = (&self.node.gate, self.certificate(request)?);
@@ -116,23 +116,23 @@ impl Forwarder {
         }
         let group = with_metadata(request, |metadata, extensions| {
             if is_page {
-                // A client with any role may request the HTTP pages of any group. `meant_by` resolves the group by that rule.
-                gate.meant_by(metadata, extensions)
+                // A client with any role may request the HTTP pages of any group. `group_of_page` resolves the group by that rule.
+                gate.group_of_page(metadata, extensions)
             } else {
                 gate.group_of(metadata, extensions)
             }
         })?;
         // The client has connected to the group's dedicated port on the forwarding node.
-        if request.headers().contains_key(OWN_PORT) {
-            request.extensions_mut().insert(PortGroup(group));
+        if request.headers().contains_key(DEDICATED_PORT) {
+            request.extensions_mut().insert(DedicatedPort(group));
         }
         let fitness = match self.fitness_for_peers(group) {
             // A request about this member, such as its status, can be served as a last resort by any replica with a state.
-            Fitness::Unable if !method.is_forwardable() && self.node.events.is_ready(group) => {
+            Fitness::Unable if !method.is_for_any_member() && self.node.events.is_ready(group) => {
                 Fitness::Sick
             }
             // A drained node accepts data calls only as a last resort.
-            Fitness::Fit if method.is_forwardable() && self.is_drained_follower(group) => {
+            Fitness::Fit if method.is_for_any_member() && self.is_drained_follower(group) => {
                 Fitness::Waiting
             }
             fitness => fitness,
@@ -142,14 +142,14 @@ impl Forwarder {
         } else {
             Round::First
         };
-        if !takes(fitness, round) {
+        if !accepts_call(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // A lock or election call (a `Recipe`) may rightly wait for a long time, so `abandoned` does not apply to it.
-        Ok(
-            (round == Round::First && method.is_forwardable() && method.kind != Kind::Recipe)
-                .then_some(group),
-        )
+        // A lock or election call (a `LockOrElection`) may rightly wait for a long time, so `wait_until_abandoned` does not apply to it.
+        Ok((round == Round::First
+            && method.is_for_any_member()
+            && method.kind != Kind::LockOrElection)
+            .then_some(group))
     }
 
     /// Returns whether the operator has drained this node, and this node does not lead the group.
@@ -170,7 +170,7 @@ impl Forwarder {
     ///
     /// A read is declined, so that the peer retries it. An abandoned write has an unknown outcome, so a write ends only when the
     /// group continues without this replica.
-    pub async fn abandoned(&self, group: GroupId, method: Method) -> Status {
+    pub async fn wait_until_abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         // Allow one election for a read, and two for a write, before the first check.
         tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;

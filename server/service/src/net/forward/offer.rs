@@ -197,12 +197,12 @@ impl<'a> Offer<'a> {
         head: &Parts,
         lane: Lane,
     ) -> Result<MemberReply, BackendError> {
-        // `pass_to` marks the previously tried member as slow.
+        // `switch_to` marks the previously tried member as slow.
         if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
             let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
                 .get_or_insert_with(|| attempts.begin(group, *peer))
-                .pass_to(*peer);
+                .switch_to(*peer);
         }
         let calling = async {
             let connection = self
@@ -213,9 +213,9 @@ impl<'a> Offer<'a> {
                 .await?;
             let (body, body_sender) = self.upload.offer();
             let request = Request::from_parts(head.clone(), body);
-            // `try_call` gives up as soon as the peer counts as down.
+            // `call_until_peer_is_down` gives up as soon as the peer counts as down.
             let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
-                connection.try_call(request).await?
+                connection.call_until_peer_is_down(request).await?
             } else {
                 connection.call(request).await?
             };
@@ -247,9 +247,10 @@ impl<'a> Offer<'a> {
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
 fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // `ELSEWHERE` marks a call that another node can serve. A lock or an election (`Recipe`) is not repeated even then,
+        // `ELSEWHERE` marks a call that another node can serve. A lock or an election (`LockOrElection`) is not repeated even then,
         // because it may have entered its wait queue before the replica left the group.
-        (headers.contains_key(ELSEWHERE) && method.kind != Kind::Recipe).then_some(Fitness::Unable)
+        (headers.contains_key(ELSEWHERE) && method.kind != Kind::LockOrElection)
+            .then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {
         Some(Fitness::FullLeader)
     } else if headers.contains_key(SICK) {

@@ -176,9 +176,9 @@ pub(super) async fn relay(
         }
         stream::iter(first.map(Ok)).chain(frames).right_stream()
     };
-    // gRPC reports an error in the trailers. A plain HTTP request (`Page`) has none, so its body is aborted.
+    // gRPC reports an error in the trailers. A plain HTTP request (`HttpPage`) has none, so its body is aborted.
     let frames = frames.map(move |frame| match frame {
-        Err(status) if protocol != Protocol::Page => {
+        Err(status) if protocol != Protocol::HttpPage => {
             let mut trailers = HeaderMap::new();
             status
                 .add_header(&mut trailers)
@@ -199,9 +199,9 @@ fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
     let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
     let message = first.first_chunk().map_or(window, length);
     match protocol {
-        Protocol::BalancedGrpc | Protocol::Grpc => message.min(window),
+        Protocol::OfficialGrpc | Protocol::OtherGrpc => message.min(window),
         Protocol::Json => message, // the gateway translates whole messages
-        Protocol::Page => first.len(), // plain HTTP has no length prefix
+        Protocol::HttpPage => first.len(), // plain HTTP has no length prefix
     }
 }
 

@@ -14,7 +14,7 @@ use multiraft_proto::cluster::GroupRecord;
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_server_client::{GroupRef, NODE_METADATA};
 use multiraft_server_cluster::internal::route::{
-    Candidate, Fitness, other_voters, rank, serves_here,
+    Fitness, MemberFacts, other_voters, rank, serves_here,
 };
 use multiraft_server_cluster::{Catalog, address, is_live};
 use tonic::metadata::MetadataMap;
@@ -23,7 +23,7 @@ use tonic::{Code, Extensions, Status};
 use super::{ForwardTarget, Forwarder, Members, Route, with_metadata};
 use crate::config::Role;
 use crate::error::BackendError;
-use crate::groups::route::{PortGroup, metadata_of};
+use crate::groups::route::{DedicatedPort, metadata_from_query};
 use crate::methods::{Method, is_group_page};
 
 /// How long the list of members for calls with an unknown group name stays cached.
@@ -35,13 +35,13 @@ type RouteResult = Result<Option<ForwardTarget>, Status>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     /// With one of the official gRPC libraries, which spread calls over their endpoints.
-    BalancedGrpc,
+    OfficialGrpc,
     /// With any other gRPC client.
-    Grpc,
+    OtherGrpc,
     /// Through etcd's JSON gateway.
     Json,
     /// As a plain HTTP request for a page.
-    Page,
+    HttpPage,
 }
 
 impl Forwarder {
@@ -57,12 +57,12 @@ impl Forwarder {
         let is_joining = !is_enrolled && self.agent.is_joining() && self.node.events.is_empty();
         // Without a directory, only the calls of etcd's clients are forwarded. The `multiraft` command line expects a response from
         // the node that it has addressed.
-        let is_for_any_member =
-            method.is_forwardable() && matches!(protocol, Protocol::BalancedGrpc | Protocol::Json);
+        let is_for_any_member = method.is_for_any_member()
+            && matches!(protocol, Protocol::OfficialGrpc | Protocol::Json);
         if !(is_enrolled || is_joining || is_for_any_member) {
             return Ok(None);
         }
-        if protocol == Protocol::Page {
+        if protocol == Protocol::HttpPage {
             return Ok(is_group_page(request.uri().path())
                 .then(|| self.route_page(request))
                 .flatten());
@@ -86,14 +86,14 @@ impl Forwarder {
     /// group.
     fn route_page<B>(&self, request: &mut Request<B>) -> Option<ForwardTarget> {
         let gate = &self.node.gate;
-        let metadata = metadata_of(request).ok()?;
+        let metadata = metadata_from_query(request).ok()?;
         let extensions = request.extensions();
         let is_selected = gate.selects_group(&metadata, extensions);
         if !is_selected && request.uri().path() == "/metrics" {
             return None;
         }
-        // `meant_by` resolves the selected group as for a health check. A page has no gRPC method, hence the empty path below.
-        let group = gate.meant_by(&metadata, extensions);
+        // `group_of_page` resolves the selected group as for a health check. A page has no gRPC method, hence the empty path below.
+        let group = gate.group_of_page(&metadata, extensions);
         let target = self.route_to_group(group, &metadata, extensions, Method::of(""))?;
         (is_selected || matches!(target, ForwardTarget::Nodes(_))).then_some(target)
     }
@@ -115,8 +115,8 @@ impl Forwarder {
         let node = node.ok_or_else(|| {
             Status::invalid_argument(format!("metadata {NODE_METADATA} must be a node's id"))
         })?;
-        // `PortGroup` marks a call that arrived at a group's dedicated port. Such a call must not reach other nodes.
-        let is_refused = extensions.get::<PortGroup>().is_some()
+        // `DedicatedPort` marks a call that arrived at a group's dedicated port. Such a call must not reach other nodes.
+        let is_refused = extensions.get::<DedicatedPort>().is_some()
             || self
                 .node
                 .gate
@@ -158,7 +158,7 @@ impl Forwarder {
             match self.fitness_for(method, id, record) {
                 // The call requires a leader, and this replica knows none. Another member may know one.
                 Fitness::Fit
-                    if method.is_forwardable() && self.node.gate.lacks_leader(id, metadata) =>
+                    if method.is_for_any_member() && self.node.gate.lacks_leader(id, metadata) =>
                 {
                     Fitness::Waiting
                 }
@@ -195,7 +195,7 @@ impl Forwarder {
     /// Returns the local replica's fitness for `method`. A request about the member itself, such as its status, needs no data, so
     /// even a witness (a voter without data) can serve it.
     fn fitness_for(&self, method: Method, group: GroupId, record: Option<&GroupRecord>) -> Fitness {
-        if method.is_forwardable() {
+        if method.is_for_any_member() {
             return self.fitness(group);
         }
         // A pinned group is one whose members the operator manages, instead of the directory.
@@ -229,8 +229,8 @@ impl Forwarder {
             (None, Some(id)) => events.other_data_members(id),
             (None, None) => self.members_of_all_groups(), // names are part of a group's data, which a witness never has
         };
-        // `Candidate` describes a possible forwarding target to `rank`. It has nothing to do with elections.
-        let candidate = |node: NodeId, address: &PeerAddress| Candidate {
+        // `MemberFacts` describes a possible forwarding target to `rank`. It has nothing to do with elections.
+        let candidate = |node: NodeId, address: &PeerAddress| MemberFacts {
             node,
             is_down: self.agent.links.is_down(node, address),
             // The member was slow recently, or the operator has put its node into maintenance.
@@ -297,7 +297,7 @@ impl Forwarder {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<Option<GroupRef>, Status> {
-        let mut names = self.node.gate.choices(metadata, extensions)?;
+        let mut names = self.node.gate.group_refs(metadata, extensions)?;
         names.dedup();
         Ok(names.pop().filter(|_| names.is_empty()))
     }

@@ -68,7 +68,7 @@ impl Attempts {
 
 impl Attempt<'_> {
     /// Records that the call moves on to this member. The previous member counts as slow.
-    pub fn pass_to(&mut self, member: NodeId) {
+    pub fn switch_to(&mut self, member: NodeId) {
         if member != self.member {
             self.sent_to_member_at = now();
             self.attempts.update_calls(|calls| {

@@ -9,7 +9,7 @@ use multiraft_server_cluster::internal::follow::search_targets;
 use multiraft_server_cluster::internal::health::{
     Enrolment, Lookups, Observations, Replica, Standing,
 };
-use multiraft_server_cluster::internal::route::stays;
+use multiraft_server_cluster::internal::route::is_staying_voter;
 use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
 use multiraft_server_cluster::is_directory;
 use multiraft_transport::credentials::SEAT_STRIDE;
@@ -117,10 +117,9 @@ impl HostBackend {
         let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
-        // `stays` accepts a voter whose replica is not being moved to another node.
-        let expected = ordinary_groups
-            .chain(catalog.directory())
-            .filter(|record| record.state() == State::Active && stays(record, self.node_info.node));
+        let expected = ordinary_groups.chain(catalog.directory()).filter(|record| {
+            record.state() == State::Active && is_staying_voter(record, self.node_info.node)
+        });
         let expected = expected.map(|record| GroupId(record.group_id));
         expected
             .filter(|group| local_groups.binary_search(group).is_err())
