@@ -1,12 +1,15 @@
-//! The state of the directory's leader: the records, the nodes' reports, and the planner.
+//! The logic of the directory's leader. The directory is the Raft group that stores the cluster's metadata: one record for the
+//! cluster, one for each node and one for each group. Each node keeps a copy of these records, its [`Catalog`].
 //!
-//! The directory is the Raft group that stores a record for the cluster, for each node and for each group.
+//! The leader has three inputs:
+//! - Operators send requests, such as [`Directory::create_groups`].
+//! - Nodes send reports ([`Directory::observe`]). A report has a `Sighting` for groups that the node leads, which is the group's
+//!   state as its leader sees it.
+//! - A timer calls [`Directory::tick`], which updates the records from the reports. It also runs the planner, which decides which
+//!   replicas move to which nodes.
 //!
 //! A method that returns a [`Change`] does not apply it. The caller writes its batches to the directory's log, and passes each to
 //! [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
-//!
-//! Each node sends periodic reports. A report includes a `Sighting` for groups that the node leads: the group's state as its leader
-//! sees it. The planner uses the reports to decide which replicas move to which nodes.
 
 mod authorities;
 mod countdowns;
@@ -14,6 +17,7 @@ mod fences;
 mod groups;
 mod histories;
 mod invariants;
+mod liveness;
 mod moves;
 mod nodes;
 pub(crate) mod replacement;
@@ -28,15 +32,16 @@ use std::time::Duration;
 use multiraft_proto::cluster::{
     ClusterRecord, Records, ReportRequest, Sighting, UpdateClusterRequest,
 };
-use multiraft_server_planner::{Health, Planner};
+use multiraft_server_planner::Planner;
 use tonic::Status;
 
 use self::countdowns::{Countdowns, MAX_MAINTENANCE_SAVE_INTERVAL, MAX_PURGE_SAVE_INTERVAL};
 use self::histories::Rival;
+use self::liveness::NodeStatus;
 use self::moves::MoveProgress;
-use self::nodes::NodeStatus;
 pub(crate) use self::nodes::add_to_planner;
 pub use self::nodes::reused_id;
+use self::unfit::UnfitVoter;
 use crate::record::RETENTION_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
@@ -67,18 +72,18 @@ pub struct Directory {
     sightings: BTreeMap<u32, Sighting>,
     /// The replicas that a record lists but their node reports as missing, by group and node.
     ///
-    /// The value is the revision of the record that the report refers to. It becomes `None` once the report is accepted, if the
-    /// voter cannot be removed until another move is undone.
+    /// The value is the revision of the record that the report refers to. It is `None` for a report that was already checked against
+    /// the record, and that waits until another move of the group is undone.
     missing_replicas: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
-    unfit: BTreeMap<(u32, u32), unfit::Unfit>,
+    unfit: BTreeMap<(u32, u32), UnfitVoter>,
     /// The groups for which a node has reported a history that diverges from the recorded one.
     rivals: BTreeMap<u32, Rival>,
     /// The progress of each group's current move.
     moves: BTreeMap<u32, MoveProgress>,
     /// The groups whose move has stalled, with the time of the next attempt.
     stalled_moves: BTreeMap<u32, Duration>,
-    /// The groups whose voters the operator has chosen.
+    /// The groups whose voters must move to nodes that the operator has chosen.
     groups_with_destination: BTreeSet<u32>,
     /// How long a deleted group is kept before it is purged.
     retention_millis: u64,
@@ -117,6 +122,11 @@ impl Directory {
         directory
     }
 
+    /// Returns the time on the leader's monotonic clock. All timestamps in the leader's memory use this clock.
+    fn monotonic_now(&self) -> Duration {
+        self.now.led
+    }
+
     /// Returns the committed records.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
@@ -144,36 +154,33 @@ impl Directory {
 
     /// Records a node's report. Returns whether the report contains work for the next [`Self::tick`].
     pub fn observe(&mut self, mut report: ReportRequest) -> bool {
-        let (groups, sizes) = (
-            std::mem::take(&mut report.groups),
-            std::mem::take(&mut report.group_bytes),
-        );
-        let absent = std::mem::take(&mut report.absent);
-        let unfit = std::mem::take(&mut report.unfit);
+        let sightings = std::mem::take(&mut report.groups);
+        let group_bytes = std::mem::take(&mut report.group_bytes);
+        let missing_replicas = std::mem::take(&mut report.absent);
+        let unfit_voters = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
         // The report refers to revisions of the node's copy of the records. Each recovery of the directory starts a new generation
         // of the records, and revisions of different generations are not comparable.
-        let is_comparable = report
+        let is_same_generation = report
             .copy
             .is_some_and(|copy| copy.generation == self.cluster().generation);
-        if !self.observe_node(report) || !is_comparable {
+        if !self.observe_node(report) || !is_same_generation {
             return false;
         }
-        self.observe_unfit(node, unfit);
-        for (group, bytes) in sizes {
+        self.observe_unfit(node, unfit_voters);
+        for (group, bytes) in group_bytes {
             if self.catalog.group(group).is_some() {
                 self.group_bytes.insert(group, bytes);
                 self.update_planner_group(group);
             }
         }
-        let has_updates = !groups.is_empty() || !absent.is_empty();
-        self.missing_replicas.extend(
-            absent
-                .into_iter()
-                .map(|(group, revision)| ((group, node), Some(revision))),
-        );
-        for sighting in groups {
-            // A report from a divergent history must not replace the report of the recorded group's leader.
+        let has_updates = !sightings.is_empty() || !missing_replicas.is_empty();
+        for (group, revision) in missing_replicas {
+            self.missing_replicas.insert((group, node), Some(revision));
+        }
+        for sighting in sightings {
+            // After a forced quorum recovery, a group can have two leaders with divergent histories. The report of the one that
+            // the record does not follow must not overwrite the other's.
             let record = self.catalog.group(sighting.group_id);
             if !self.sightings.contains_key(&sighting.group_id)
                 || record.is_none_or(|old| self.is_credible(old, &sighting))
@@ -189,31 +196,30 @@ impl Directory {
         self.now = now;
         self.update_planner_nodes();
         self.update_planner_unfit();
-        // An import can replace a group once that group has stopped serving ("is sealed"). The swap needs a transaction of its own,
-        // so the other work waits for the next tick.
+        // A restore swaps an old group for a new one in a transaction of its own, so the other work waits for the next tick.
         if let Some(change) = self.finish_sealed_replacement() {
             return change;
         }
-        let mut groups = BTreeMap::new();
+        let mut changed = BTreeMap::new();
         for sighting in std::mem::take(&mut self.sightings).into_values() {
-            let record = self.record_after_sighting(&sighting);
-            groups.extend(record.map(|record| (record.group_id, record)));
+            if let Some(record) = self.record_after_sighting(&sighting) {
+                changed.insert(record.group_id, record);
+            }
         }
-        self.handle_missing_replicas(&mut groups);
-        // These calls decide whether this tick saves the remaining times in the records.
-        self.purges.on_tick(now.led);
-        self.maintenances.on_tick(now.led);
-        self.count_down_purges(&mut groups);
-        self.resize_directory(&mut groups);
-        self.clear_invalid_destinations(&mut groups);
+        self.handle_missing_replicas(&mut changed);
+        self.purges.on_tick(self.monotonic_now());
+        self.maintenances.on_tick(self.monotonic_now());
+        self.count_down_purges(&mut changed);
+        self.resize_directory(&mut changed);
+        self.clear_invalid_destinations(&mut changed);
         // The planner must know which moves have ended before it starts new ones.
-        for record in groups.values() {
+        for record in changed.values() {
             self.update_planner_record(record);
         }
-        self.plan_moves(&mut groups);
+        self.plan_moves(&mut changed);
         Change {
             nodes: self.updated_node_records(),
-            groups: groups.into_values().collect(),
+            groups: changed.into_values().collect(),
             ..Change::default()
         }
     }
@@ -223,9 +229,9 @@ impl Directory {
     /// Returns the number of such nodes that are up, and the ids of all of them. Retired nodes are ignored.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.unretired_nodes().map(|node| node.node_id);
-        let has_older_copy = |id: &u32| self.node_statuses[id].copy < position(cluster);
+        let has_older_copy = |id: &u32| self.node_statuses[id].catalog_version < position(cluster);
         let behind: Vec<u32> = nodes.filter(has_older_copy).collect();
-        let up = behind.iter().filter(|id| self.health(**id) == Health::Up);
+        let up = behind.iter().filter(|id| self.is_up(**id));
         (up.count(), behind)
     }
 

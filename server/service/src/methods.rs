@@ -383,6 +383,11 @@ impl Method {
         })
     }
 
+    /// Returns the row for a request that calls no gRPC method, such as a request for an HTTP page.
+    pub fn non_grpc() -> Self {
+        unary("", Local)
+    }
+
     /// Returns whether the method recovers a group that has lost its quorum.
     pub(crate) fn is_recovery(self) -> bool {
         self.name == "RecoverQuorum"

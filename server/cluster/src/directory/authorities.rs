@@ -37,11 +37,11 @@ impl Directory {
             ));
         }
         let refuse = |why: String| Err(Status::failed_precondition(why));
-        let older = self.catalog.nodes_on_older_release();
-        if !older.is_empty() {
+        let older_nodes = self.catalog.nodes_on_older_release();
+        if !older_nodes.is_empty() {
             return refuse(format!(
                 "the nodes {} know no authorities of tenants: upgrade or retire them",
-                list(&older)
+                list(&older_nodes)
             ));
         }
         // Each generation gets only one key. Otherwise: 1. two commands create a key for the same generation; 2. both deliver

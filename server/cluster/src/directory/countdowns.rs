@@ -26,8 +26,14 @@ pub(super) const MAX_PURGE_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 /// The maximum interval between two saves of the maintenance countdowns.
 pub(super) const MAX_MAINTENANCE_SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A countdown as a record stores it: the end date and the remaining time, both in milliseconds.
-type StoredCountdown = (u64, u64);
+/// A countdown as a record stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct StoredCountdown {
+    /// The estimated end, in milliseconds since 1970.
+    end_millis: u64,
+    /// The remaining time. Records of earlier releases have 0 here.
+    remaining_millis: u64,
+}
 
 /// The countdowns of one kind of record.
 #[derive(Debug)]
@@ -37,7 +43,7 @@ pub(super) struct Countdowns {
     deadlines: BTreeMap<u32, (StoredCountdown, Duration)>,
     max_interval: Duration,
     next_save: Duration,
-    /// Whether the current round writes the remaining times to the records.
+    /// Whether the current tick writes the remaining times to the records.
     is_saving: bool,
 }
 
@@ -51,34 +57,33 @@ impl Countdowns {
         }
     }
 
-    /// Decides whether the leader's current round (periodic tick) saves the countdowns. `led` is the time since it became leader.
-    pub fn on_tick(&mut self, led: Duration) {
-        self.is_saving = self.next_save <= led;
+    /// Decides whether the leader's current tick saves the countdowns. `now` is the time since it became leader.
+    pub fn on_tick(&mut self, now: Duration) {
+        self.is_saving = self.next_save <= now;
         if self.is_saving {
-            self.next_save = led + led.min(self.max_interval);
+            self.next_save = now + now.min(self.max_interval);
         }
     }
 
-    /// Starts a countdown, or restarts it if its recorded values have changed. `default_millis` applies to records of earlier
-    /// releases, whose remaining time is 0.
-    fn track(&mut self, id: u32, recorded: StoredCountdown, default_millis: u64, led: Duration) {
-        if self
-            .deadlines
-            .get(&id)
-            .is_none_or(|known| known.0 != recorded)
-        {
-            let left = match recorded.1 {
-                0 => default_millis,
-                left => left,
-            };
-            let end = led + Duration::from_millis(left);
-            self.deadlines.insert(id, (recorded, end));
+    /// Starts a countdown, or restarts it if its recorded values have changed. `default_millis` applies if the record has no
+    /// remaining time.
+    fn track(&mut self, id: u32, stored: StoredCountdown, default_millis: u64, now: Duration) {
+        let tracked = self.deadlines.get(&id);
+        if tracked.is_some_and(|(previous, _)| *previous == stored) {
+            return;
         }
+        let remaining_millis = match stored.remaining_millis {
+            0 => default_millis,
+            millis => millis,
+        };
+        let deadline = now + Duration::from_millis(remaining_millis);
+        self.deadlines.insert(id, (stored, deadline));
     }
 
-    /// Returns the remaining milliseconds if the countdown has expired, or if this round saves the countdowns.
-    fn remaining_millis_to_write(&self, id: u32, led: Duration) -> Option<u64> {
-        let left = self.deadlines.get(&id)?.1.saturating_sub(led).as_millis();
+    /// Returns the remaining milliseconds if the countdown has expired, or if this tick saves the countdowns.
+    fn remaining_millis_to_write(&self, id: u32, now: Duration) -> Option<u64> {
+        let (_, deadline) = self.deadlines.get(&id)?;
+        let left = deadline.saturating_sub(now).as_millis();
         (left == 0 || self.is_saving).then(|| u64::try_from(left).unwrap_or(u64::MAX))
     }
 }
@@ -90,8 +95,11 @@ impl Directory {
     /// deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second while the clock is behind;
     /// 2. `group delete NAME --now` purges the first group.
     pub(super) fn marked_as_deleted(&self, group: &GroupRecord) -> GroupRecord {
-        let same_name = self.catalog.groups().filter(|it| it.name == group.name);
-        let dates = same_name.map(|it| it.purge_at_millis.saturating_add(1));
+        let same_name = self
+            .catalog
+            .groups()
+            .filter(|other| other.name == group.name);
+        let dates = same_name.map(|other| other.purge_at_millis.saturating_add(1));
         let by_wall_clock = self.now.millis.saturating_add(self.retention_millis);
         GroupRecord {
             state: State::Deleted.into(),
@@ -103,10 +111,13 @@ impl Directory {
 
     /// Starts the purge countdown of a deleted group, and cancels that of a group in any other state.
     pub(super) fn track_deletion(&mut self, group: &GroupRecord) {
-        let (id, led) = (group.group_id, self.now.led);
+        let (id, now) = (group.group_id, self.monotonic_now());
         if group.state() == State::Deleted {
-            let recorded = (group.purge_at_millis, group.purge_in_millis);
-            self.purges.track(id, recorded, self.retention_millis, led);
+            let stored = StoredCountdown {
+                end_millis: group.purge_at_millis,
+                remaining_millis: group.purge_in_millis,
+            };
+            self.purges.track(id, stored, self.retention_millis, now);
         } else {
             self.purges.deadlines.remove(&id);
         }
@@ -114,12 +125,16 @@ impl Directory {
 
     /// Starts the countdown of each node in maintenance, and cancels those of the other nodes.
     pub(super) fn track_maintenances(&mut self) {
+        let now = self.monotonic_now();
         for node in self.catalog.nodes() {
-            let (id, date) = (node.node_id, node.maintenance_end_millis);
+            let id = node.node_id;
             if node.wish() == Wish::Maintenance {
-                let recorded = (date, node.maintenance_left_millis);
-                let by_wall_clock = date.saturating_sub(self.now.millis);
-                (self.maintenances).track(id, recorded, by_wall_clock, self.now.led);
+                let stored = StoredCountdown {
+                    end_millis: node.maintenance_end_millis,
+                    remaining_millis: node.maintenance_left_millis,
+                };
+                let by_wall_clock = stored.end_millis.saturating_sub(self.now.millis);
+                self.maintenances.track(id, stored, by_wall_clock, now);
             } else {
                 self.maintenances.deadlines.remove(&id);
             }
@@ -148,7 +163,7 @@ impl Directory {
     pub(super) fn count_down_maintenance(&self, node: &mut NodeRecord) {
         if let Some(left) = self
             .maintenances
-            .remaining_millis_to_write(node.node_id, self.now.led)
+            .remaining_millis_to_write(node.node_id, self.monotonic_now())
         {
             node.maintenance_left_millis = left;
             if left == 0 {

@@ -12,7 +12,6 @@
 //! ```
 
 use multiraft_proto::cluster::GroupRecord;
-use multiraft_server_planner::Health;
 use tonic::Status;
 
 use super::Directory;
@@ -28,7 +27,7 @@ pub(super) enum Fencing {
 }
 
 impl Fencing {
-    pub fn of(is_forced: bool) -> Self {
+    pub fn from_force_flag(is_forced: bool) -> Self {
         if is_forced {
             Self::Forced
         } else {
@@ -47,7 +46,7 @@ pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
 }
 
 impl Directory {
-    /// Returns the change from `old` to `new`, with a pending fence if the group's name or seal changes.
+    /// Returns the change from `old` to `new`. It has a pending fence if the group is renamed, deleted, undeleted or sealed.
     pub(super) fn change_with_fence(
         &self,
         old: &GroupRecord,
@@ -56,10 +55,10 @@ impl Directory {
     ) -> Result<Change, Status> {
         let changes_name_or_seal = (&old.name, is_live(old), is_sealed(old))
             != (&new.name, is_live(&new), is_sealed(&new));
-        // No fence is used if none is needed, or if a node runs a release that cannot apply one.
-        if !(changes_name_or_seal || old.pending.is_some())
-            || !self.catalog.nodes_on_older_release().is_empty()
-        {
+        let needs_fence = changes_name_or_seal || old.pending.is_some();
+        // A node on an older release cannot apply a fence entry.
+        let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
+        if !needs_fence || has_older_release {
             return Ok(Change::of_group(old, without_pending_fence(new)));
         }
         if fencing == Fencing::Forced {
@@ -78,9 +77,7 @@ impl Directory {
     }
 
     fn down_nodes(&self, nodes: impl Iterator<Item = u32>) -> Vec<u32> {
-        nodes
-            .filter(|node| self.health(*node) != Health::Up)
-            .collect()
+        nodes.filter(|node| !self.is_up(*node)).collect()
     }
 
     /// Fails if the group clearly has no quorum to log a fence.

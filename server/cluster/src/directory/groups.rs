@@ -4,6 +4,9 @@
 //!
 //! A deleted group keeps its data until it is purged. A rename or deletion takes effect through a fence: an entry in the group's
 //! own log, after which the group refuses its former name or all clients. The record keeps the fence in `pending` until then.
+//!
+//! A restore loads a backup into a new group, the *import*. That group becomes the `successor` of the group that it replaces, and
+//! takes over its *tenant*, which is the identity in its client certificates.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -117,19 +120,22 @@ impl Directory {
                 "a port is a number from 1 to 65535",
             ));
         }
-        if let Some(port) = port(new).filter(|new| old.and_then(port) != Some(*new)) {
-            self.check_port(port, new.group_id)?;
+        if let Some(new_port) = port(new)
+            && old.and_then(port) != Some(new_port)
+        {
+            self.check_port(new_port, new.group_id)?;
         }
         if policy.oldest_credential_generation > policy.credential_generation {
             return Err(Status::invalid_argument(
                 "the newest credentials cannot be revoked",
             ));
         }
-        let labels = new
+        let label_bytes: usize = new
             .labels
             .iter()
-            .map(|(key, value)| key.len() + value.len());
-        if labels.sum::<usize>() > MAX_LABEL_BYTES || new.labels.contains_key("") {
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
+        if label_bytes > MAX_LABEL_BYTES || new.labels.contains_key("") {
             return Err(Status::invalid_argument(format!(
                 "each label needs a key, and a group's labels have at most {MAX_LABEL_BYTES} bytes"
             )));
@@ -139,25 +145,34 @@ impl Directory {
 
     /// Fails if a node or another group uses the port. A deleted group uses its port until it has logged its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
-        let groups = self.catalog.ports().get(&port).into_iter().flatten();
-        let awaiting_fence = self.catalog.pending().filter(|other| {
-            other.group_id != group
-                && other
-                    .policy
-                    .is_some_and(|policy| policy.port == u32::from(port))
-        });
-        let groups = groups.chain(awaiting_fence.map(|other| &other.group_id));
-        let groups = groups.map(|group| format!("group {group}"));
-        let uses_port = |text: &String| address(text).is_some_and(|address| address.port == port);
-        let nodes = self.unretired_nodes();
-        let nodes =
-            nodes.filter(|node| uses_port(&node.api_address) || uses_port(&node.raft_address));
-        let mut owners = groups.chain(nodes.map(|node| format!("node {}", node.node_id)));
-        owners.next().map_or(Ok(()), |owner| {
+        let taken_by = |owner: String| {
             Err(Status::already_exists(format!(
                 "{owner} has port {port} already"
             )))
-        })
+        };
+        if let Some(owner) = self
+            .catalog
+            .ports()
+            .get(&port)
+            .and_then(|groups| groups.first())
+        {
+            return taken_by(format!("group {owner}"));
+        }
+        for other in self.catalog.pending() {
+            let has_port = other
+                .policy
+                .is_some_and(|policy| policy.port == u32::from(port));
+            if has_port && other.group_id != group {
+                return taken_by(format!("group {}", other.group_id));
+            }
+        }
+        let uses_port = |text: &str| address(text).is_some_and(|address| address.port == port);
+        for node in self.unretired_nodes() {
+            if uses_port(&node.api_address) || uses_port(&node.raft_address) {
+                return taken_by(format!("node {}", node.node_id));
+            }
+        }
+        Ok(())
     }
 
     /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. A refusal would
@@ -208,7 +223,9 @@ impl Directory {
         let placed = (change.groups.iter_mut())
             .try_for_each(|group| self.place_voters(group, request.zones));
         if let Err(status) = placed {
-            (change.groups.iter()).for_each(|group| self.planner.remove_group(group.group_id));
+            for group in &change.groups {
+                self.planner.remove_group(group.group_id);
+            }
             return Err(status);
         }
         change
@@ -222,11 +239,15 @@ impl Directory {
     /// Returns the id of the existing group with this name if its settings match the request. This makes creation idempotent.
     fn existing_group_id(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
         let group = self.catalog.find(name)?;
-        let mut labels = request.labels.iter();
         // A request for 0 voters accepts any number.
-        let is_same = [0, group.voters].contains(&request.voters)
-            && merged_policy(group.policy, request.policy) == merged_policy(group.policy, None)
-            && labels.all(|(key, value)| group.labels.get(key) == Some(value));
+        let has_same_voters = request.voters == 0 || request.voters == group.voters;
+        let has_same_policy =
+            merged_policy(group.policy, request.policy) == merged_policy(group.policy, None);
+        let has_labels = request
+            .labels
+            .iter()
+            .all(|(key, value)| group.labels.get(key) == Some(value));
+        let is_same = has_same_voters && has_same_policy && has_labels;
         is_same.then_some(group.group_id).ok_or_else(|| {
             Status::already_exists(format!(
                 "the name {name} is taken by group {}, which has other settings: choose another name, or change that group \
@@ -298,20 +319,19 @@ impl Directory {
         new.labels.retain(|_, value| !value.is_empty());
         // Authorities are the CAs of the group's client certificates.
         self.update_authorities(&mut new, request.authority.as_ref())?;
+        self.update_pinning(&mut new, request)?;
         self.update_placement(&mut new, request)?;
         self.validate_group(Some(old), &new)?;
         if request.name.is_none() {
             return Ok(Change::of_group(old, new));
         }
-        // The successor is the imported group that is replacing this one in a restore.
         if old.successor != 0 {
             return Err(Status::failed_precondition(format!(
                 "group {} is being replaced: rename it afterwards",
                 label(old)
             )));
         }
-        // `change_with_fence` adds the pending fence for the rename. A forced change does not wait until the group has logged it.
-        self.change_with_fence(old, new, Fencing::of(request.is_forced))
+        self.change_with_fence(old, new, Fencing::from_force_flag(request.is_forced))
     }
 
     /// Returns the number of voters that the group has when the planner manages it. A pinned (manually placed) group with one
@@ -333,12 +353,12 @@ impl Directory {
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let normal_voters = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(normal_voters);
-        (group.voters, group.former_voters) = (voters, if voters < former { former } else { 0 });
+        group.voters = voters;
+        group.former_voters = if voters < former { former } else { 0 };
     }
 
-    /// Applies the parts of a request that pin or unpin the group, change its number of voters, or choose their nodes (its
-    /// `destination`).
-    fn update_placement(
+    /// Applies the part of a request that pins or unpins the group.
+    fn update_pinning(
         &self,
         group: &mut GroupRecord,
         request: &UpdateGroupRequest,
@@ -351,7 +371,9 @@ impl Directory {
         }
         match request.is_pinned {
             Some(true) => {
-                (group.is_pinned, group.r#move, group.destination) = (true, None, Vec::new());
+                group.is_pinned = true;
+                group.r#move = None;
+                group.destination.clear();
             }
             Some(false) if group.is_pinned && !group.other_members.is_empty() => {
                 return refuse(format!(
@@ -373,9 +395,20 @@ impl Directory {
                 group.voters = group.voters.max(former);
             }
         }
+        Ok(())
+    }
+
+    /// Applies the parts of a request that change the group's number of voters, or choose their nodes (its `destination`).
+    fn update_placement(
+        &self,
+        group: &mut GroupRecord,
+        request: &UpdateGroupRequest,
+    ) -> Result<(), Status> {
         if request.voters == 0 && request.destination.is_empty() {
             return Ok(());
         }
+        let name = label(group);
+        let refuse = |why: String| Err(Status::failed_precondition(why));
         if group.is_pinned {
             return refuse(format!(
                 "group {name} is pinned: hand it to the planner first with `multiraft group manage {name}`"
@@ -383,10 +416,12 @@ impl Directory {
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
-        // `voters_or_default` validates a count, and returns its second argument for a count of 0. The destination's length thus wins.
-        let voters = voters_or_default(destination_count, voters_or_default(request.voters, 0)?)?;
-        if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
-        {
+        // A request gives the number of voters, their nodes, or both. 0 means that no number is given.
+        let requested_voters = voters_or_default(request.voters, 0)?;
+        let voters = voters_or_default(destination_count, requested_voters)?;
+        let has_duplicates = destination.len() != request.destination.len();
+        let counts_differ = requested_voters != 0 && requested_voters != voters;
+        if has_duplicates || counts_differ {
             return Err(Status::invalid_argument(
                 "name one different node for each voter",
             ));
@@ -397,11 +432,12 @@ impl Directory {
                 self.active_nodes().count()
             ));
         }
-        let is_remaining_voter = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
-        let mut new = destination.iter().filter(|id| !is_remaining_voter(**id));
-        if let Some(node) = new.find(|id| {
-            !self.planner.is_staying(**id) || self.active_nodes().all(|it| it.node_id != **id)
-        }) {
+        // A node stays unless it is dead, leaving or retired. A node in maintenance may keep its voter, but gets no new one.
+        let can_have_voter = |id: u32| {
+            let is_active = self.active_nodes().any(|node| node.node_id == id);
+            self.planner.is_staying(id) && (is_active || group.nodes.contains(&id))
+        };
+        if let Some(node) = destination.iter().find(|id| !can_have_voter(**id)) {
             return refuse(format!(
                 "node {node} is dead, or no active node of the cluster: `multiraft node list` shows its nodes"
             ));
@@ -441,7 +477,11 @@ impl Directory {
         }
         // An import that has not started needs no fence, because it has neither a log nor a tenant.
         let is_unstarted = old.state() == State::Creating && old.predecessor != 0;
-        self.change_with_fence(old, new, Fencing::of(request.is_forced || is_unstarted))
+        self.change_with_fence(
+            old,
+            new,
+            Fencing::from_force_flag(request.is_forced || is_unstarted),
+        )
     }
 
     /// Reactivates a deleted group that has not been purged yet.
@@ -467,9 +507,9 @@ impl Directory {
         }
         let mut new = old.clone();
         if old.state() == State::Deleted {
-            new.pending
-                .iter_mut()
-                .for_each(|pending| pending.purges = false);
+            if let Some(pending) = &mut new.pending {
+                pending.purges = false;
+            }
             new.set_state(State::Active);
             (new.purge_at_millis, new.purge_in_millis) = (0, 0);
             if !request.name.is_empty() {

@@ -28,11 +28,12 @@ use crate::{members, same_group};
 /// The time that the recorded voters have to commit the challenge's entry. After it, a rival with a later history wins.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The nodes that report another history of a group and are not in its record, and the time of their first report.
+/// A history of a group that diverges from the recorded one.
 #[derive(Debug)]
 pub(super) struct Rival {
+    /// The members of that history that the record does not list.
     nodes: BTreeSet<u32>,
-    since: Duration,
+    first_report_at: Duration,
 }
 
 fn is_recorded_member(group: &GroupRecord, node: u32) -> bool {
@@ -52,8 +53,10 @@ pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, riva
         .collect();
     if shows_unrecorded_recovery(group, sighting) {
         new_outcasts.extend(members(group));
+        group.epoch = sighting.epoch;
         // The recovery also cancels any move of a replica, and the group's initial members no longer need to bootstrap.
-        (group.epoch, group.r#move, group.destination) = (sighting.epoch, None, Vec::new());
+        group.r#move = None;
+        group.destination.clear();
         group.founders.clear();
     }
     new_outcasts.retain(|node| !has_member(sighting, *node) && !group.outcasts.contains(node));
@@ -65,24 +68,22 @@ impl Directory {
     ///
     /// The epoch alone does not decide, because outcasts may have learnt the survivors' term while they were being removed.
     pub(super) fn is_credible(&self, old: &GroupRecord, sighting: &Sighting) -> bool {
-        let recorded_voters = sighting
-            .nodes
-            .iter()
-            .filter(|node| is_recorded_member(old, **node))
-            .count();
-        // `now.led` is the directory leader's clock: the time for which it has been able to receive reports.
-        let has_challenge_timed_out = self
-            .rivals
-            .get(&old.group_id)
-            .is_some_and(|rival| rival.since + CHALLENGE_TIMEOUT <= self.now.led);
-        // `configuration` is the log index of a membership.
+        let includes_outcast = old.outcasts.iter().any(|node| has_member(sighting, *node));
+        if !refers_to_record(old, sighting) || includes_outcast {
+            return false;
+        }
+        let is_recorded = |voter: &u32| is_recorded_member(old, *voter);
+        if sighting.nodes.iter().all(is_recorded) {
+            return true;
+        }
+        // The report has voters that the record does not know. `configuration` is the log index of a membership.
         let is_later = (sighting.epoch, sighting.configuration) >= (old.epoch, old.configuration);
-        refers_to_record(old, sighting)
-            && !old.outcasts.iter().any(|node| has_member(sighting, *node))
-            // Either all reported voters are recorded members, or the history is later and one of these holds: it includes a
-            // recorded member, it has had no recovery, or the challenge has timed out.
-            && (recorded_voters == sighting.nodes.len()
-                || (is_later && (recorded_voters > 0 || sighting.epoch == 0 || has_challenge_timed_out)))
+        let has_recorded_voter = sighting.nodes.iter().any(is_recorded);
+        let was_never_recovered = sighting.epoch == 0;
+        let rival = self.rivals.get(&old.group_id);
+        let has_challenge_timed_out = rival
+            .is_some_and(|rival| rival.first_report_at + CHALLENGE_TIMEOUT <= self.monotonic_now());
+        is_later && (has_recorded_voter || was_never_recovered || has_challenge_timed_out)
     }
 
     /// Notes the rival behind a report that is not credible. Returns the updated record if the challenge must be started.
@@ -94,30 +95,24 @@ impl Directory {
         old: &GroupRecord,
         sighting: &Sighting,
     ) -> Option<GroupRecord> {
-        let nodes = sighting
+        let rival_nodes: BTreeSet<u32> = sighting
             .nodes
             .iter()
             .chain(&sighting.other_members)
-            .copied();
-        let nodes: BTreeSet<u32> = nodes
+            .copied()
             .filter(|node| !is_recorded_member(old, *node) && !old.outcasts.contains(node))
             .collect();
-        // No challenge starts while any node runs a release that would halt at a fence entry.
-        if nodes.is_empty()
-            || !refers_to_record(old, sighting)
-            || !self.catalog.nodes_on_older_release().is_empty()
-        {
+        // A node on an older release would halt at a fence entry.
+        let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
+        if rival_nodes.is_empty() || !refers_to_record(old, sighting) || has_older_release {
             return None;
         }
         let new_rival = Rival {
             nodes: BTreeSet::new(),
-            since: self.now.led,
+            first_report_at: self.monotonic_now(),
         };
-        self.rivals
-            .entry(old.group_id)
-            .or_insert(new_rival)
-            .nodes
-            .extend(nodes);
+        let rival = self.rivals.entry(old.group_id).or_insert(new_rival);
+        rival.nodes.extend(rival_nodes);
         old.pending.is_none().then(|| GroupRecord {
             pending: Some(PendingFence::default()),
             ..old.clone()

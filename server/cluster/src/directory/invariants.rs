@@ -29,7 +29,7 @@ impl Directory {
     /// Checks one group's record. Each message describes the violation.
     fn check_record(&self, group: &GroupRecord) {
         let (catalog, cluster, id) = (&self.catalog, self.cluster(), group.group_id);
-        let require = |holds: bool, fault: &str| assert!(holds, "{fault}: {group:?}");
+        let require = |holds: bool, violation: &str| assert!(holds, "{violation}: {group:?}");
         require(group.revision <= cluster.revision, "a future revision");
         let mut nodes = BTreeSet::new();
         let is_distinct = members(group).all(|node| nodes.insert(node));

@@ -1,7 +1,8 @@
-//! Starts replica moves, tracks their progress, and undoes the stalled ones.
+//! Starts replica moves, tracks their progress, and undoes the stalled ones. A move adds a voter to a group, removes one, or both.
 //!
-//! The directory is the Raft group that stores a record for each node and group. Its planner decides which replicas move to which
-//! nodes. This module passes the records to the planner, and writes the planner's decisions back into the records.
+//! This runs on the leader of the directory, which is the Raft group that stores a record for each node and group. The leader passes
+//! the records to the planner, which decides on the moves. It writes each move into the group's record. The group's own leader reads
+//! the move from there, carries it out, and reports its progress.
 //!
 //! An operator can override the planner in two ways. A group's `destination` lists the nodes that its voters must move to. A
 //! pinned group is never moved by the planner.
@@ -43,27 +44,29 @@ pub(super) struct MoveProgress {
     pub percent: u32,
     /// A text for operators that says what the move is waiting for.
     pub waits_for: String,
-    /// When `percent` last rose.
-    pub since: Duration,
+    /// When the move started, or when `percent` last rose.
+    pub advanced_at: Duration,
 }
 
 /// Converts a planner's move to its form in a record, where node id 0 means no node.
-pub(super) fn to_recorded_move(step: planner::Move) -> Move {
-    let reason = REASONS.iter().find(|(_, reason)| *reason == step.reason);
+pub(super) fn to_recorded_move(planned: planner::Move) -> Move {
+    let reason = REASONS.iter().find(|(_, reason)| *reason == planned.reason);
     Move {
-        from: step.from.unwrap_or(0),
-        to: step.to.unwrap_or(0),
+        from: planned.from.unwrap_or(0),
+        to: planned.to.unwrap_or(0),
         reason: reason.map_or(Reason::Balance, |(reason, _)| *reason).into(),
         ..Move::default()
     }
 }
 
 /// Converts a recorded move to the planner's form.
-fn to_planner_move(step: Move) -> planner::Move {
-    let reason = REASONS.iter().find(|(reason, _)| *reason == step.reason());
+fn to_planner_move(recorded: Move) -> planner::Move {
+    let reason = REASONS
+        .iter()
+        .find(|(reason, _)| *reason == recorded.reason());
     planner::Move {
-        from: Some(step.from).filter(|node| *node != 0),
-        to: Some(step.to).filter(|node| *node != 0),
+        from: Some(recorded.from).filter(|node| *node != 0),
+        to: Some(recorded.to).filter(|node| *node != 0),
         reason: reason.map_or(planner::Reason::Balance, |(_, reason)| *reason),
     }
 }
@@ -103,9 +106,11 @@ impl Directory {
         let has_invalid_destination = |group: &&GroupRecord| {
             let is_resized = group.destination.len() != group.voters as usize;
             (is_resized && !is_directory(group.group_id))
-                || group.destination.iter().any(|it| is_unusable(group, *it))
+                || group
+                    .destination
+                    .iter()
+                    .any(|node| is_unusable(group, *node))
         };
-        // `groups_with_destination` has the ids of the groups with a destination.
         let groups = self
             .groups_with_destination
             .iter()
@@ -116,33 +121,14 @@ impl Directory {
         }
     }
 
-    /// Adds to `changed` the records of the groups whose moves start or are undone in this round.
+    /// Adds to `changed` the records of the groups whose moves start or are undone in this tick.
     pub(super) fn plan_moves(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        // `led` is the time for which this node has led the directory.
-        let now = self.now.led;
-        let retryable = self
-            .stalled_moves
-            .iter()
-            .filter(|(_, until)| **until <= now);
-        for group in retryable.map(|(group, _)| *group).collect::<Vec<_>>() {
-            self.stalled_moves.remove(&group);
-            if !changed.contains_key(&group) {
-                self.update_planner_group(group);
-            }
-        }
-        let mut steps = Vec::new();
-        for (&group, progress) in &mut self.moves {
-            if progress.since + STALL_TIMEOUT <= now {
-                progress.since = now;
-                self.stalled_moves.insert(group, now + STALL_TIMEOUT);
-                steps.push(Step::Undo(group));
-            }
-        }
-        // So far, `steps` has only the undone moves. Their retries avoid the same target node.
-        for &(Step::Start(id, _) | Step::Undo(id)) in &steps {
-            let step = self.catalog.group(id).and_then(|group| group.r#move);
-            self.avoid_node(id, step.unwrap_or_default().to);
-        }
+        self.allow_due_retries(changed);
+        let mut steps: Vec<Step> = self
+            .mark_stalled_moves()
+            .into_iter()
+            .map(Step::Undo)
+            .collect();
         // The planner waits for the nodes' first reports, because it would otherwise avoid healthy nodes.
         if !self.awaits_reports() {
             steps.extend(self.planner.round());
@@ -152,23 +138,60 @@ impl Directory {
             let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
                 continue;
             };
-            let step = match step {
-                Step::Start(_, step) => Some(Move {
+            let new_move = match step {
+                Step::Start(_, planned) => Some(Move {
                     // The flag records that the replica to remove has failed, although its node is up.
-                    is_unfit: step.from.is_some_and(|it| self.planner.has_failed(id, it)),
-                    ..to_recorded_move(step)
+                    is_unfit: planned
+                        .from
+                        .is_some_and(|node| self.planner.has_failed(id, node)),
+                    ..to_recorded_move(planned)
                 }),
-                Step::Undo(_) => old.r#move.map(|step| Move {
+                Step::Undo(_) => old.r#move.map(|current| Move {
                     is_undone: true,
-                    ..step
+                    ..current
                 }),
             };
-            if step != old.r#move {
+            if new_move != old.r#move {
                 let mut new = old.clone();
-                new.r#move = step;
+                new.r#move = new_move;
                 changed.insert(id, new);
             }
         }
+    }
+
+    /// Lets the planner move the groups again whose wait after a stalled move is over.
+    fn allow_due_retries(&mut self, changed: &BTreeMap<u32, GroupRecord>) {
+        let now = self.monotonic_now();
+        let due = self
+            .stalled_moves
+            .iter()
+            .filter(|(_, retry_at)| **retry_at <= now);
+        let due_groups: Vec<u32> = due.map(|(group, _)| *group).collect();
+        for group in due_groups {
+            self.stalled_moves.remove(&group);
+            // For a changed group, the planner already has a newer record than the committed one.
+            if !changed.contains_key(&group) {
+                self.update_planner_group(group);
+            }
+        }
+    }
+
+    /// Returns the groups whose move has just stalled, and schedules their retries. A retry avoids the same target node.
+    fn mark_stalled_moves(&mut self) -> Vec<u32> {
+        let now = self.monotonic_now();
+        let mut stalled_groups = Vec::new();
+        for (&group, progress) in &mut self.moves {
+            if progress.advanced_at + STALL_TIMEOUT <= now {
+                progress.advanced_at = now;
+                self.stalled_moves.insert(group, now + STALL_TIMEOUT);
+                stalled_groups.push(group);
+            }
+        }
+        for &group in &stalled_groups {
+            let stalled_move = self.catalog.group(group).and_then(|record| record.r#move);
+            self.avoid_node(group, stalled_move.unwrap_or_default().to);
+        }
+        stalled_groups
     }
 
     /// Passes a group's committed record to the planner.
@@ -190,7 +213,7 @@ impl Directory {
         {
             let progress = MoveProgress {
                 revision: group.revision,
-                since: self.now.led,
+                advanced_at: self.monotonic_now(),
                 ..MoveProgress::default()
             };
             self.moves.insert(id, progress);

@@ -1,4 +1,5 @@
-//! Replaces a tenant's group with a new group that holds imported data. A tenant is the identity in a group's client certificates.
+//! Restores a backup over a live group, by replacing that group with a new one that holds the imported data. The new group takes
+//! over the *tenant*, which is the identity in the old group's client certificates, so that those certificates stay valid.
 //!
 //! The directory, which stores the records of all groups, carries out a replacement in these steps:
 //!
@@ -11,10 +12,8 @@
 //! A forced replacement (`Fencing::Forced`) does not wait for step 4.
 
 use multiraft_proto::cluster::group_record::State;
-use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::{GroupRecord, Policy, ReplaceGroupRequest, Sighting};
 use multiraft_server_client::import::takeover::import_quorum;
-use multiraft_server_planner::Health;
 use tonic::Status;
 
 use super::Directory;
@@ -62,7 +61,7 @@ impl Directory {
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group_id.to_string())?;
         self.check_all_nodes_support("replace")?;
-        let fencing = Fencing::of(request.is_forced);
+        let fencing = Fencing::from_force_flag(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
         match (request.importer, request.successor) {
             (0, 0) | (1.., 1..) => Err(Status::invalid_argument(
@@ -140,11 +139,8 @@ impl Directory {
         importer: u32,
         is_leftover: impl Fn(&GroupRecord) -> bool,
     ) -> Result<Change, Status> {
-        let node = self.catalog.node(importer);
-        // `Wish` is the mode that the operator has set for the node.
-        if node.is_none_or(|node| node.wish() != Wish::Active)
-            || self.health(importer) != Health::Up
-        {
+        let is_active = self.active_nodes().any(|node| node.node_id == importer);
+        if !is_active || !self.is_up(importer) {
             return refuse(format!(
                 "node {importer} takes no new group: name an active, healthy node in --endpoint"
             ));
@@ -161,7 +157,6 @@ impl Directory {
             policy: import.policy.map(|policy| Policy { port: 0, ..policy }),
             ..import
         };
-        // `validate_group` validates the new record. Its name must be free.
         self.validate_group(None, &new)?;
         let mut change = Change::of_group(&GroupRecord::default(), new);
         change.cluster = Some(cluster);
@@ -207,33 +202,28 @@ impl Directory {
     /// transaction.
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
         // A sighting is a node's report on its replica of a group. A report from a superseded history is not credible.
-        let has_logged_seal = |sighting: &Sighting| {
+        let group_with_logged_seal = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
-            (sighting.is_fenced
-                && old.successor != 0
-                && is_live(old)
-                && self.is_credible(old, sighting))
-            .then_some(old)
+            let is_being_replaced = old.successor != 0 && is_live(old);
+            (is_being_replaced && sighting.is_fenced && self.is_credible(old, sighting))
+                .then_some(old)
         };
-        let old = &self.sightings.values().find_map(has_logged_seal)?.clone();
+        let old = self
+            .sightings
+            .values()
+            .find_map(group_with_logged_seal)?
+            .clone();
         self.sightings.remove(&old.group_id);
-        Some(
-            match self
-                .catalog
-                .group(old.successor)
-                .filter(|new| is_import_for(new, old))
-            {
-                Some(new) => self.swap_groups(old, new),
-                // The import was deleted or renamed meanwhile, so the old group serves again.
-                None => Change::of_group(
-                    old,
-                    GroupRecord {
-                        successor: 0,
-                        ..old.clone()
-                    },
-                ),
-            },
-        )
+        let successor = self.catalog.group(old.successor);
+        if let Some(import) = successor.filter(|group| is_import_for(group, &old)) {
+            return Some(self.swap_groups(&old, import));
+        }
+        // The import was deleted or renamed meanwhile, so the old group serves again.
+        let unsealed = GroupRecord {
+            successor: 0,
+            ..old.clone()
+        };
+        Some(Change::of_group(&old, unsealed))
     }
 
     /// Deletes `old` and gives its tenant to `new`. The tenant's settings are copied only now, so credentials that were revoked

@@ -40,7 +40,6 @@ impl Directory {
     /// Performs one of the two steps of a restore. A request with an importer (the node that receives the data) creates the
     /// import's record. A request with an import's id gives that group to the tenant.
     pub(crate) fn restore_group(&self, request: &RestoreGroupRequest) -> Result<Change, Status> {
-        // All nodes must run a release that supports restores.
         self.check_all_nodes_support("restore")?;
         let mut wanted = GroupRecord {
             group_id: 0,
@@ -54,28 +53,17 @@ impl Directory {
         let import = self.catalog.group(request.import_id);
         // A repeated request finds that its group already serves the tenant, and changes nothing.
         let is_done = |group: &&GroupRecord| {
-            is_live(group)
-                && (group.predecessor, &group.name, group.first_revision)
-                    == (NO_GROUP, &wanted.name, request.first_revision)
+            let was_restored = is_live(group) && group.predecessor == NO_GROUP;
+            was_restored
+                && group.name == wanted.name
+                && group.first_revision == request.first_revision
         };
         if let Some(done) = import.filter(is_done) {
             return Ok(Change::of_group(done, done.clone()));
         }
         let former = self.former_group(&wanted)?;
-        // The tenant's former record may have later revocations of credentials than the backup. A restore must not undo them.
-        if let Some(former) = former.filter(|former| former.state() == State::Deleted) {
-            wanted.policy = former.policy;
-            wanted.authorities.clone_from(&former.authorities);
-        } else if let Some(former_policy) = former.and_then(|former| former.policy) {
-            let policy = wanted.policy.get_or_insert_default();
-            policy.credential_generation = policy
-                .credential_generation
-                .max(former_policy.credential_generation);
-            policy.oldest_credential_generation = policy
-                .oldest_credential_generation
-                .max(former_policy.oldest_credential_generation);
-            // This removes the CAs that the merged policy revokes.
-            self.update_authorities(&mut wanted, None)?;
+        if let Some(former) = former {
+            self.keep_revocations(&mut wanted, former)?;
         }
         let warning = self
             .clear_port_if_taken(&mut wanted)
@@ -109,6 +97,31 @@ impl Directory {
                 "name either an importer or an import",
             )),
         }
+    }
+
+    /// Carries over the credential revocations from the tenant's former record. They may be later than the backup, and a restore
+    /// must not undo them.
+    fn keep_revocations(
+        &self,
+        wanted: &mut GroupRecord,
+        former: &GroupRecord,
+    ) -> Result<(), Status> {
+        if former.state() == State::Deleted {
+            wanted.policy = former.policy;
+            wanted.authorities.clone_from(&former.authorities);
+        } else if let Some(former_policy) = former.policy {
+            // The former group is purged, so its record has only the numbers of its credential generations.
+            let policy = wanted.policy.get_or_insert_default();
+            policy.credential_generation = policy
+                .credential_generation
+                .max(former_policy.credential_generation);
+            policy.oldest_credential_generation = policy
+                .oldest_credential_generation
+                .max(former_policy.oldest_credential_generation);
+            // This removes the CAs that the merged policy revokes.
+            self.update_authorities(wanted, None)?;
+        }
+        Ok(())
     }
 
     /// Returns the last group that the tenant had in this directory. Fails if that group may still accept writes.

@@ -1,7 +1,12 @@
-//! Updates the directory's record of each group from the reports of the nodes. The directory is the cluster's metadata group.
+//! Updates the record of each group from the reports of the nodes. This runs in each tick of the leader of the directory, which is
+//! the Raft group that stores the cluster's metadata.
 //!
-//! A group's leader reports the group's state in a `Sighting`. A node that lacks a recorded replica reports an *absence*.
-//! A *move* is a planned change of one voter, from the node `from` to the node `to`.
+//! Nodes report two things about groups:
+//! - A group's leader reports the group's membership and progress, in a `Sighting`. The record follows that membership.
+//! - A node reports a replica that the record places on it, but that it does not have. That voter is then replaced.
+//!
+//! A *move* is a planned change of one voter, from the node `from` to the node `to`. The operator places the voters of a *pinned*
+//! group by hand, so such a group has no moves. An *outcast* is a former member that a forced quorum recovery has left out.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +21,13 @@ use super::histories::record_recovery;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
 /// Whether the reported membership shows that a move has ended. A move that completed before its rollback has also ended.
-fn has_ended(step: Move, group: &Sighting) -> bool {
-    // A move with `to == 0` only removes a voter. `other_members` lists the non-voters, such as the learner of a move.
-    let has_target_joined = step.to == 0 || group.nodes.contains(&step.to);
-    let has_source_left = !group.nodes.contains(&step.from);
-    group.other_members.is_empty() && (step.is_undone || (has_target_joined && has_source_left))
+fn has_ended(replica_move: Move, sighting: &Sighting) -> bool {
+    let only_removes = replica_move.to == 0;
+    let has_target_joined = only_removes || sighting.nodes.contains(&replica_move.to);
+    let has_source_left = !sighting.nodes.contains(&replica_move.from);
+    // `nodes` lists the voters, and `other_members` the rest, such as the learner of a move.
+    sighting.other_members.is_empty()
+        && (replica_move.is_undone || (has_target_joined && has_source_left))
 }
 
 /// Returns a new record for a group that an operator has bootstrapped, or `None` if its id is outside the range for such groups.
@@ -84,22 +91,22 @@ impl Directory {
         if sighting.has_met_all {
             new.founders.clear();
         }
-        new.r#move.take_if(|step| has_ended(*step, sighting));
+        new.r#move.take_if(|current| has_ended(*current, sighting));
         // The temporary learner of a move is not recorded, because every node would have to fetch that change.
         if new.r#move.is_none() || new.nodes != sighting.nodes {
             new.nodes.clone_from(&sighting.nodes);
             new.other_members.clone_from(&sighting.other_members);
             new.configuration = sighting.configuration;
         }
-        // The operator chooses the members of a pinned group, so the wanted number of voters is set to the actual number.
+        // For a pinned group, the wanted number of voters follows the actual number.
         if new.is_pinned {
             let voters = u32::try_from(new.nodes.len()).unwrap_or(u32::MAX);
             self.set_voters(&mut new, voters);
         }
+        let now = self.monotonic_now();
         if let Some(progress) = self.moves.get_mut(&sighting.group_id) {
             if sighting.percent > progress.percent {
-                // `now.led` is the current time on the clock of the directory's leader.
-                progress.since = self.now.led;
+                progress.advanced_at = now;
             }
             progress.percent = sighting.percent;
             progress.waits_for.clone_from(&sighting.waits_for);
@@ -114,17 +121,17 @@ impl Directory {
 
     /// Handles the reports of missing replicas.
     ///
-    /// An outcast (a member that a quorum recovery has left out) may join again once its replica is gone. A voter without a
-    /// replica is removed, and the planner then adds a new voter.
+    /// An outcast may join again once its replica is gone. A voter without a replica is removed, and a later move adds a new voter.
     pub(super) fn handle_missing_replicas(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.missing_replicas) {
-            // A report about an older revision of the record is ignored. `None` marks a report that was accepted earlier and kept.
-            let old = changed.get(&id).or(self.catalog.group(id));
-            let Some(old) = old.filter(|old| {
-                revision.is_none_or(|it| it == old.revision) && old.state() != State::Purged
-            }) else {
+            let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
                 continue;
             };
+            // A report that was kept from an earlier tick has no revision, because it was checked then.
+            let is_outdated = revision.is_some_and(|revision| revision != old.revision);
+            if is_outdated || old.state() == State::Purged {
+                continue;
+            }
             let mut new = old.clone();
             new.outcasts.retain(|outcast| *outcast != node);
             let may_shrink = old.nodes.len() > 2 && !old.is_pinned && !self.cluster().is_paused;
@@ -135,14 +142,14 @@ impl Directory {
                     ..Move::default()
                 };
                 // Any other move is undone, because it may never get a majority without this voter.
-                let current_move = old.r#move.map(|step| Move {
-                    is_undone: step.is_undone || step.from != node,
-                    ..step
+                let current_move = old.r#move.map(|current| Move {
+                    is_undone: current.is_undone || current.from != node,
+                    ..current
                 });
                 new.r#move = current_move.or(Some(removal));
                 // The report is kept until that move is gone. Otherwise: 1. the move is undone; 2. the planner starts it again
                 // before the node's next report; 3. this repeats for ever.
-                if current_move.is_some_and(|step| step.from != node) {
+                if current_move.is_some_and(|current| current.from != node) {
                     self.missing_replicas.insert((id, node), None);
                 }
             }

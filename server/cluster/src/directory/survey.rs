@@ -32,32 +32,33 @@ impl Directory {
         for node in &mut survey.nodes {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
             // The planner rates a node by how long it has not reported: `Up`, `Late`, `Silent`, `Absent`, then `Dead`.
-            node.set_health(match (self.health(id), self.report(id)) {
+            node.set_health(match (self.health(id), self.last_report(id)) {
                 (Health::Late, None) => DisplayedHealth::Unknown,
                 // A node with a failed disk is shown as silent, so that a restore does not send its data there.
-                (Health::Late, _) if self.has_failed(id) => DisplayedHealth::Silent,
+                (Health::Late, _) if self.has_failed_disk(id) => DisplayedHealth::Silent,
                 (Health::Up | Health::Late, _) => DisplayedHealth::Up,
                 (Health::Silent | Health::Absent, _) => DisplayedHealth::Silent,
                 (Health::Dead, _) => DisplayedHealth::Dead,
             });
             node.silence_millis =
                 u64::try_from(self.time_since_report(id).as_millis()).unwrap_or(u64::MAX);
-            if let Some(report) = self.report(id) {
+            if let Some(report) = self.last_report(id) {
                 node.leaders = if node.health() == DisplayedHealth::Up {
                     report.leaders
                 } else {
                     0
                 };
-                (node.capacity_bytes, node.used_bytes) = (report.capacity_bytes, report.used_bytes);
+                node.capacity_bytes = report.capacity_bytes;
+                node.used_bytes = report.used_bytes;
             }
         }
         let mut blocked: Vec<_> = self.describe_blocked(&self.planner.blocked()).collect();
         if blocked.len() > MAX_LISTED {
             // The list is cut below. Imports (groups that are being restored) and the newest groups come first, because a command
             // that waits for such a group looks for it here.
-            blocked.sort_by_cached_key(|it| {
-                let is_import = self.catalog.group(it.group_id).is_some_and(is_import);
-                Reverse((is_import, it.group_id))
+            blocked.sort_by_cached_key(|entry| {
+                let is_import = self.catalog.group(entry.group_id).is_some_and(is_import);
+                Reverse((is_import, entry.group_id))
             });
         }
         SurveyResponse {
@@ -83,17 +84,17 @@ impl Directory {
             return Err(Status::not_found(format!("the cluster has no node {node}")));
         }
         let plan = self.planner.plan(&WhatIf { without_nodes });
-        let step = |step: &Step| match *step {
-            Step::Start(group, step) => Some(self.move_state(group, to_recorded_move(step))),
+        let describe_step = |step: &Step| match *step {
+            Step::Start(group, planned) => Some(self.move_state(group, to_recorded_move(planned))),
             Step::Undo(group) => {
-                let step = self.catalog.group(group)?.r#move?;
-                let is_undone = true;
-                Some(self.move_state(group, Move { is_undone, ..step }))
+                let mut current_move = self.catalog.group(group)?.r#move?;
+                current_move.is_undone = true;
+                Some(self.move_state(group, current_move))
             }
         };
         Ok(PlanResponse {
             moves: self.moves_in_progress().collect(),
-            steps: plan.steps.iter().filter_map(step).collect(),
+            steps: plan.steps.iter().filter_map(describe_step).collect(),
             blocked: self.describe_blocked(&plan.blocked).collect(),
         })
     }
@@ -109,11 +110,11 @@ impl Directory {
             .unwrap_or_default()
     }
 
-    fn move_state(&self, group_id: u32, step: Move) -> MoveState {
+    fn move_state(&self, group_id: u32, replica_move: Move) -> MoveState {
         MoveState {
             group_id,
             name: self.display_name(group_id),
-            r#move: Some(step),
+            r#move: Some(replica_move),
             bytes: self.group_bytes.get(&group_id).copied().unwrap_or(0),
             ..MoveState::default()
         }
@@ -134,8 +135,8 @@ impl Directory {
     }
 
     /// Converts the planner's blocked groups for a response. A deleted group is omitted, unless it keeps a node from leaving.
-    fn describe_blocked(&self, blocked: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
-        blocked.iter().filter_map(|blocked| {
+    fn describe_blocked(&self, groups: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
+        groups.iter().filter_map(|blocked| {
             let obstacle = match (self.catalog.group(blocked.group)?.state(), blocked.reason) {
                 (State::Deleted, planner::Reason::Drain) => format!(
                     "the group is deleted, and its data cannot move: drop it with `multiraft group delete {} --now`",

@@ -1,16 +1,16 @@
-//! Tracks unfit voters for the directory, the group that manages the cluster. A voter is unfit if its node is up, but the replica
-//! has no usable state, makes no progress, or cannot be reached by its group's leader.
+//! Detects voters that have failed although their node is up. This runs on the leader of the directory, which is the Raft group
+//! that stores the cluster's metadata.
 //!
-//! A voter that stays unfit for `--dead-after` is replaced, if another voter works. The group then avoids that node for ten
-//! minutes. It also avoids the target node of a replica move that has stalled.
+//! Nodes report a voter as *unfit* if it has no usable state, makes no progress, or cannot be reached by its group's leader. A voter
+//! that stays unfit for `--dead-after` has failed. The planner, which places the replicas, then replaces it if another voter works.
+//! The group avoids that node for ten minutes. It also avoids the target node of a replica move that has stalled.
 //!
-//! A group's leader reports the voters that it cannot reach to the directory's leader. That report cannot arrive if the directory's
-//! leader is on the unreachable node. The group's leader then transfers its leadership to a voter that reaches both nodes.
+//! A group's leader cannot report an unreachable voter if the directory's leader is on that voter's node. It then transfers its
+//! leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
 use multiraft_proto::cluster::{Sighting, Voter};
-use multiraft_server_planner::Health;
 use tonic::Status;
 
 use super::Directory;
@@ -25,10 +25,8 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_REPORT_PERIOD.as
 const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 
 /// An unbroken series of reports that one voter is unfit.
-///
-/// Its times are on the clock `now.led`, which measures how long the directory's leader has been able to receive reports.
 #[derive(Debug, Default)]
-pub(super) struct Unfit {
+pub(super) struct UnfitVoter {
     /// The time of the first report, or `None` if the entry only records a stalled move.
     first_report_at: Option<Duration>,
     /// The time of the latest report or stalled move.
@@ -43,47 +41,52 @@ impl Directory {
     /// Records the unfit voters that the node `reporter` has reported.
     pub(super) fn observe_unfit(&mut self, reporter: u32, voters: Vec<Voter>) {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
+        let now = self.monotonic_now();
         for Voter { group_id, node_id } in voters {
             let unfit = self.unfit.entry((group_id, node_id)).or_default();
-            unfit.last_report_at = self.now.led;
+            let first_report_at = *unfit.first_report_at.get_or_insert(now);
+            unfit.last_report_at = now;
             unfit.lacks_state |= reporter == node_id;
-            unfit.has_failed |= *unfit.first_report_at.get_or_insert(unfit.last_report_at)
-                + dead_after
-                <= unfit.last_report_at;
+            unfit.has_failed |= first_report_at + dead_after <= now;
         }
     }
 
     /// Makes a group avoid the target node of its stalled move.
     pub(super) fn avoid_node(&mut self, group: u32, node: u32) {
+        let now = self.monotonic_now();
         let unfit = self.unfit.entry((group, node)).or_default();
-        (unfit.last_report_at, unfit.has_failed) = (self.now.led, true);
+        unfit.last_report_at = now;
+        unfit.has_failed = true;
     }
 
-    /// Expires old reports, and passes the failed voters to the planner, which chooses replica moves. Reports about a node that is
-    /// not up are dropped, because the planner acts on that node's health instead.
+    /// Expires old reports, and passes the failed voters to the planner. Reports about a node that is not up are dropped, because
+    /// the planner acts on that node's health instead.
     pub(super) fn update_planner_unfit(&mut self) {
         let mut entries = std::mem::take(&mut self.unfit);
         entries.retain(|&(group, node), unfit| {
             let record = self.catalog.group(group);
-            let age = self.now.led.saturating_sub(unfit.last_report_at);
+            let age = self.monotonic_now().saturating_sub(unfit.last_report_at);
             if record.is_some_and(|record| record.nodes.contains(&node)) {
-                age < REPORT_LIFETIME && self.health(node) == Health::Up
+                age < REPORT_LIFETIME && self.is_up(node)
             } else {
                 // The node is not a voter. The entry stays for as long as the group should avoid that node.
-                let active_move = record.and_then(|it| it.r#move).filter(|it| !it.is_undone);
-                age < AVOIDANCE_TIME
-                    && unfit.has_failed
-                    && active_move.is_none_or(|it| it.to != node)
+                let current_move = record.and_then(|record| record.r#move);
+                let is_move_target =
+                    current_move.is_some_and(|current| current.to == node && !current.is_undone);
+                age < AVOIDANCE_TIME && unfit.has_failed && !is_move_target
             }
         });
         let failed = entries.iter().filter(|(_, unfit)| unfit.has_failed);
-        self.planner.set_failed(failed.map(|it| *it.0).collect());
+        self.planner
+            .set_failed(failed.map(|(voter, _)| *voter).collect());
         self.unfit = entries;
     }
 
-    /// Refuses a quorum recovery that leaves out a member of a working majority. Otherwise: 1. one member loses its links to the
-    /// others; 2. the operator recovers the group on that member; 3. the others are removed from the group, and their
-    /// acknowledged writes are lost.
+    /// Refuses a quorum recovery that leaves out a member of a working majority. A recovery forces a group that has lost its quorum
+    /// to continue with fewer voters. Without this check:
+    /// 1. one member loses its links to the others;
+    /// 2. the operator recovers the group on that member;
+    /// 3. the others are removed from the group, and their acknowledged writes are lost.
     ///
     /// `survivors` has the group and the nodes that the recovery would keep. The returned change is always empty.
     #[doc(hidden)]
@@ -92,14 +95,15 @@ impl Directory {
         let mut working_voters = record.nodes.clone();
         working_voters.retain(|&node| {
             let unfit = self.unfit.get(&(record.group_id, node));
-            self.health(node) == Health::Up && unfit.is_none_or(|it| !it.lacks_state)
+            self.is_up(node) && unfit.is_none_or(|unfit| !unfit.lacks_state)
         });
         let is_majority = 2 * working_voters.len() > record.nodes.len();
-        working_voters.retain(|node| !survivors.nodes.contains(node));
-        if !is_majority || working_voters.is_empty() {
+        let mut left_out = working_voters;
+        left_out.retain(|node| !survivors.nodes.contains(node));
+        if !is_majority || left_out.is_empty() {
             return Ok(Change::default());
         }
-        let (name, ids) = (label(record), list(&working_voters));
+        let (name, ids) = (label(record), list(&left_out));
         Err(refused(format!(
             "the directory hears a majority of group {name}, so the nodes {ids} are not lost: repair the network, or stop them"
         )))

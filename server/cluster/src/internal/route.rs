@@ -38,7 +38,7 @@ pub enum Round {
     LastResort,
 }
 
-/// A member to which a call could be forwarded, with the facts that rank it. The name is unrelated to Raft elections.
+/// The facts by which a member is ranked as the receiver of a forwarded call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberFacts {
     /// The member.

@@ -78,7 +78,7 @@ pub(crate) fn serve(
     let console = console::router(routes.clone(), console);
     let dispatcher = Dispatcher {
         kv_service: Some(kv_service),
-        others: routes
+        router: routes
             .layer(middleware::from_fn(grpc_only))
             .merge(pages)
             .merge(console),

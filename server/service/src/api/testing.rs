@@ -27,7 +27,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
     let address = listener.local_addr().unwrap().to_string();
     let dispatcher = Dispatcher {
         kv_service: None::<KvServer<KvService<GroupOfOne>>>,
-        others: services.into_axum_router(),
+        router: services.into_axum_router(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,

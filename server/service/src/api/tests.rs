@@ -75,7 +75,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
     let failed = Gauge::default();
     let dispatcher = Dispatcher {
         kv_service: None,
-        others: Router::new(),
+        router: Router::new(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
@@ -105,7 +105,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
     *backend.local.lock().unwrap() = Err(BackendError::Elsewhere(GROUPS[0]));
     let dispatcher = Dispatcher {
         kv_service: Some(KvServer::new(KvService::new(Gate::new(backend)))),
-        others: Router::new(),
+        router: Router::new(),
         requests: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,

@@ -37,7 +37,7 @@ impl Agent {
 
     /// Checks that a group may be bootstrapped or imported here. It consults only the local copy of the records.
     pub fn check_new(&self, group: GroupId) -> Result<(), Status> {
-        if self.node.events.term(group).is_some() {
+        if self.node.events.has_replica(group) {
             return Ok(()); // the group already has a replica here, so the call is a retry
         }
         self.check_not_joining()?;

@@ -97,7 +97,7 @@ pub(crate) struct Dispatcher<K> {
     /// The KV service. If it is `None`, KV calls go through the router too.
     pub kv_service: Option<K>,
     /// The router for all other services, and for the HTTP pages.
-    pub others: Router,
+    pub router: Router,
     /// The metrics that count each call.
     pub requests: Arc<CallMetrics>,
     pub admission: Arc<Admission>,
@@ -136,7 +136,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         };
         let client_retries =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
-        // A lock or election call (`LockOrElection`) is not retried, because its first attempt may already have joined the wait queue.
+        // A lock or election call is not retried, because its first attempt may already have joined the wait queue.
         let may_retry = client_retries && method.kind != Kind::LockOrElection;
         let is_unary_kv_call =
             is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
@@ -160,7 +160,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             if let Some(kv_service) = kv_service {
                 return kv_service.clone().call(request);
             }
-            let reply = self.others.clone().call(for_router(request));
+            let reply = self.router.clone().call(for_router(request));
             Box::pin(async { reply.await.map(|response| response.map(Body::new)) })
         };
         let reply: BoxFuture<_, _> = match admitted {
@@ -170,20 +170,13 @@ impl<K: DirectKvService> Dispatcher<K> {
                 serve_until_abandoned(serve(request), forwarder, group, method)
             }
             Ok((request, Target::Forward(forwarder, destination))) => {
-                let (call, chain) = (
-                    (for_router(request), Arc::clone(&open)),
-                    Arc::clone(&client.chain),
-                );
-                let reply = forwarder.forward(
-                    call,
-                    destination,
-                    Credentials {
-                        chain,
-                        bearer,
-                        from,
-                    },
-                    self.others.clone(),
-                );
+                let call = (for_router(request), Arc::clone(&open));
+                let credentials = Credentials {
+                    chain: Arc::clone(&client.chain),
+                    bearer,
+                    from,
+                };
+                let reply = forwarder.forward(call, destination, credentials, self.router.clone());
                 Box::pin(async {
                     Ok(reply
                         .await
@@ -461,20 +454,20 @@ impl<K: DirectKvService> Client<K> {
                 Box::pin(async { Ok(endpoint.respond(reply.await?).await) })
             }
             Some(Err(status)) => {
-                // The refusal is charged to the connection as a call of an unknown method. `false` selects the error format of a
-                // call that is not a stream.
+                // The refusal is charged to the connection like a call.
+                let is_stream = false;
                 let refusal = self
                     .usage
-                    .open(Method::of(""))
-                    .follow(gateway::failure(&status, false));
+                    .open(Method::non_grpc())
+                    .follow(gateway::failure(&status, is_stream));
                 Box::pin(future::ok(refusal))
             }
         })
     }
 }
 
-/// Returns the HTTP settings for client connections, and those for tunnels.
-pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
+/// Returns the HTTP settings for client connections.
+fn client_builder(concurrent_streams: u32) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -488,17 +481,21 @@ pub(super) fn builders(concurrent_streams: u32) -> [Builder<TokioExecutor>; 2] {
         .max_pending_accept_reset_streams(BATCH_FRAMES)
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .keep_alive_interval(KEEPALIVE);
-    // A tunnel gets higher limits, because many clients share it. The forwarding node applies the normal limits to each client.
-    let mut for_tunnels = builder.clone();
-    for_tunnels
+    builder
+}
+
+/// Returns the HTTP settings for tunnels. A tunnel gets higher limits, because many clients share it. The forwarding node applies
+/// the normal limits to each client.
+pub(super) fn tunnel_builder() -> Builder<TokioExecutor> {
+    let mut builder = client_builder(u32::MAX);
+    builder
         .http2()
-        .max_concurrent_streams(u32::MAX)
         // The limit also applies to the encoded headers, and HPACK's Huffman code takes up to 30 bits for one byte.
         .max_header_list_size(4 * crate::cluster::links::LARGE_HEAD_BYTES)
         .initial_connection_window_size(u32::MAX >> 1)
         .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
         .max_local_error_reset_streams(None);
-    [builder, for_tunnels]
+    builder
 }
 
 /// Accepts connections until `shutdown` completes, and returns when all of them have ended.
@@ -508,7 +505,8 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     shutdown: impl Future<Output = ()>,
 ) {
     let limits = dispatcher.admission.limits;
-    let [builder, for_tunnels] = builders(limits.concurrent_streams);
+    let for_clients = client_builder(limits.concurrent_streams);
+    let for_tunnels = tunnel_builder();
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
@@ -528,7 +526,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
-        connection.pace(Arc::clone(&batches));
+        connection.enable_http2_filters(Arc::clone(&batches));
         let client = Client {
             dispatcher: Arc::clone(&dispatcher),
             principal: Principal::new(access, connection.certificate.clone()),
@@ -547,19 +545,22 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         if !is_tunnel {
             let tenants = Arc::clone(&dispatcher.admission.tenants);
             // Received frames are charged to the connection's balance.
-            connection.meter(Arc::clone(&client.usage.balance), tenants);
+            connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
         }
         let access_lost = Arc::clone(&client.principal).access_lost();
         // Completes when the credentials of the client's tenant are revoked.
-        let revocation = (dispatcher
-            .forwarder
-            .as_ref()
-            .zip(connection.certificate.as_ref()))
-        .and_then(|(forwarder, certificate)| forwarder.revocation(certificate));
+        let revocation = match (&dispatcher.forwarder, &connection.certificate) {
+            (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
+            _ => None,
+        };
         let revocation = future::OptionFuture::from(revocation.map(Box::pin));
         let monitor =
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
-        let builder = if is_tunnel { &for_tunnels } else { &builder };
+        let builder = if is_tunnel {
+            &for_tunnels
+        } else {
+            &for_clients
+        };
         let mut stopping = stopping.clone();
         // The cork combines the connection's small writes into larger ones.
         let (connection, cork) = Corked::pair(connection);

@@ -6,11 +6,14 @@
 //! Forwarding matters because etcd's clients rotate through their endpoints, and do not retry a write. Suppose that one of three
 //! endpoints has a failed disk, or lacks the group's data. Without forwarding, a third of the writes would fail.
 //!
-//! The directory is the Raft group that holds the cluster's metadata. A node that has joined it ("is enrolled") has a copy of its
-//! records, and forwards calls for any group of the cluster ([`route`]). Any other node finds the members in its own replicas.
+//! A call takes these steps:
+//! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try.
+//! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]).
+//! 3. On each member, [`receive`] accepts or declines the call by its [`Fitness`], which says how well its replica can serve.
+//! 4. [`relay`] passes the response back to the client.
 //!
-//! A call is *offered* to one member after another, until one accepts it. Each member accepts or declines by its [`Fitness`],
-//! which says how well its replica can serve the call.
+//! The *directory* is the optional Raft group that stores the cluster's metadata. A node that has joined it keeps a copy of that
+//! metadata, the *catalog*, and forwards calls for any group of the cluster. Any other node knows only its own replicas' groups.
 //!
 //! Invariants:
 //! - A call gains no rights. It carries the client's certificate chain and tokens, and never an identity of the node.
@@ -23,8 +26,9 @@
 //! - Oversized request headers cannot end a shared tunnel ([`offer`]).
 
 mod envelope;
-mod hosting;
+mod members;
 mod offer;
+mod receive;
 mod relay;
 mod route;
 mod starting;
@@ -49,13 +53,13 @@ use tonic::{Extensions, Status};
 
 pub(crate) use self::envelope::{Credentials, client_address};
 use self::offer::{Offer, OfferOutcome};
-use self::relay::{Upload, UploadError};
-pub(crate) use self::route::Protocol;
+use self::relay::{Upload, UploadError, relay};
 pub(crate) use self::starting::decline_calls;
 use crate::access::certificate::ClientCertificate;
 use crate::admission::connection::OpenCall;
 use crate::cluster::Agent;
 use crate::error::{BackendError, ELSEWHERE};
+use crate::groups::events::EventHub;
 use crate::groups::gate::call::ResolvedCall;
 use crate::groups::{Backend, NodeParts};
 use crate::methods::Method;
@@ -72,7 +76,7 @@ const SICK: &str = "multiraft-sick";
 const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the local replica to finish its log replay before it is forwarded. Most replays take one round trip.
 const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a call waits for a member that accepts it. The local copy of the directory's records may lag behind a replica move.
+/// How long a call waits for a member that accepts it. The catalog may lag behind a replica move.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -87,29 +91,39 @@ pub(crate) struct Forwarder {
     /// The service for the calls that other nodes make on their own behalf.
     pub peer_service: Router,
     has_peer_tls: bool,
-    /// The members of all groups whose data is on other nodes, and when they were listed. The list is cached because building it
-    /// visits every group.
+    /// The other nodes that store the data of any local group, and when they were listed.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
     /// The client certificate chains of recent calls from peers.
-    verified_chains: Mutex<hosting::VerifiedChains>,
+    verified_chains: Mutex<receive::VerifiedChains>,
+}
+
+/// How a client has sent a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    /// With one of the official gRPC libraries, which spread calls over their endpoints.
+    OfficialGrpc,
+    OtherGrpc,
+    /// Through etcd's JSON gateway.
+    Json,
+    HttpPage,
 }
 
 /// The destination of a call that is not served locally.
 pub(crate) enum ForwardTarget {
     /// The first of these nodes that accepts the call.
     Nodes(Route),
-    /// The local copy of the directory's records has no such group. Only the directory can confirm that the group does not exist.
-    Unknown,
+    /// The catalog has no such group. It may be stale, so only the directory can confirm that the group does not exist.
+    UnknownGroup,
 }
 
 /// The nodes that may serve a call.
 pub(crate) struct Route {
     /// The group as the client named it. A name may have moved to another id meanwhile. `None` if the call addresses a node.
-    group: Option<GroupRef>,
+    group_ref: Option<GroupRef>,
     /// The id of the group, if it is known here.
-    id: Option<GroupId>,
-    /// Whether the nodes come from the group's record in the directory, instead of a local membership.
-    is_recorded: bool,
+    group_id: Option<GroupId>,
+    /// Whether the nodes come from the group's record in the catalog, instead of a local membership.
+    is_from_catalog: bool,
     members: Members,
 }
 
@@ -151,8 +165,7 @@ impl Forwarder {
     ) -> Option<Arc<ResolvedCall>> {
         let gate = &self.node.gate;
         let call = with_metadata(request, |metadata, extensions| {
-            // The empty callback leaves the auditing of a refusal to the handler.
-            gate.resolve(metadata, extensions, || {})
+            self.resolve_without_audit(metadata, extensions)
         })
         .ok()?;
         if let Some(counts) = gate.counts(call.group) {
@@ -162,15 +175,22 @@ impl Forwarder {
         Some(call)
     }
 
+    /// Finds the group and the credentials of a call. A refusal is not audited here, because the call's handler audits it.
+    fn resolve_without_audit(
+        &self,
+        metadata: &MetadataMap,
+        extensions: &Extensions,
+    ) -> Result<Arc<ResolvedCall>, Status> {
+        let on_refusal = || {};
+        self.node.gate.resolve(metadata, extensions, on_refusal)
+    }
+
     /// Returns a future that completes when this node has first caught up with its group. Calls to etcd's API must await it.
     ///
     /// Returns `None` unless the node acts as an etcd member and has just started.
     pub fn startup_wait(&self) -> Option<impl Future<Output = ()> + use<>> {
-        let gate = self
-            .node
-            .gate
-            .is_starting_up()
-            .then(|| self.node.gate.clone())?;
+        let gate = &self.node.gate;
+        let gate = gate.is_starting_up().then(|| gate.clone())?;
         Some(async move { gate.startup_complete().await })
     }
 
@@ -185,11 +205,22 @@ impl Forwarder {
         Some(async move { records.revoked(claim).await })
     }
 
+    fn own_id(&self) -> NodeId {
+        self.node.about.node
+    }
+
+    /// Returns the latest known state of this node's replicas and peer connections.
+    fn replicas(&self) -> &EventHub {
+        &self.node.events
+    }
+
     fn fitness(&self, group: GroupId) -> Fitness {
         self.node.gate.backend().fitness(group)
     }
 
     /// Returns the response of the first node that accepts the call, or else that of `local_router`.
+    ///
+    /// The call is routed again after each wait, because the catalog or the local replica may have changed meanwhile.
     pub async fn forward(
         self: Arc<Self>,
         (request, call): (Request<Body>, Arc<OpenCall>),
@@ -199,49 +230,49 @@ impl Forwarder {
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
         head.extensions.remove::<Arc<ResolvedCall>>(); // each round resolves it again
-        let (method, upload_error) = (Method::of(head.uri.path()), UploadError::default());
+        let method = Method::of(head.uri.path());
+        let upload_error = UploadError::default();
         let upload = Upload::of(body, method, &call, &upload_error).await?;
-        let mut offer = Offer::new(&self, (head, upload), method, client, &call);
-        let (mut target, mut are_records_current) = (Some(target), false);
+        let mut offer = Offer::new(&self, head, upload, method, client, &call);
+        let mut target = Some(target);
+        let mut is_catalog_current = false;
         while let Some(current_target) = &target {
             match current_target {
-                // The directory has no such group. The local service reports that error, unless the name could belong to a
-                // local replica that has no record yet.
-                ForwardTarget::Unknown if are_records_current => {
-                    self.check_all_recorded()?;
+                // The directory has no such group, and the local service reports that error.
+                ForwardTarget::UnknownGroup if is_catalog_current => {
+                    self.check_no_unnamed_replica()?;
                     break;
                 }
-                ForwardTarget::Unknown => {
-                    // Bring the local copy of the records up to date, and route again.
+                ForwardTarget::UnknownGroup => {
                     self.agent.await_current_records().await?;
-                    are_records_current = true;
+                    is_catalog_current = true;
                 }
                 // The local replica has caught up meanwhile, so route again.
                 ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
-                ForwardTarget::Nodes(route) => match offer
-                    .make(route)
-                    .await
-                    .map_err(|status| upload_error.or(status))?
-                {
-                    OfferOutcome::Accepted(response) => {
-                        // The relayed response counts against this group's limits. Id 0 stands for an unknown group.
-                        let charged_to =
-                            (&*self.node.gate.admission, route.id.unwrap_or(GroupId(0)));
-                        return relay::relay(
-                            response,
-                            (method, protocol),
-                            upload_error,
-                            charged_to,
-                        )
-                        .await;
+                ForwardTarget::Nodes(route) => {
+                    let outcome = offer.send_to_members(route).await;
+                    match outcome.map_err(|status| upload_error.or(status))? {
+                        OfferOutcome::Accepted(response) => {
+                            // The relayed response counts against this group's limits. Id 0 stands for an unknown group.
+                            let group = route.group_id.unwrap_or(GroupId(0));
+                            let admission = &self.node.gate.admission;
+                            return relay(
+                                response,
+                                method,
+                                protocol,
+                                upload_error,
+                                admission,
+                                group,
+                            )
+                            .await;
+                        }
+                        OfferOutcome::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
+                        OfferOutcome::Local => {
+                            self.check_stream_for_unknown_name(route, method)?;
+                            break;
+                        }
                     }
-                    OfferOutcome::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
-                    OfferOutcome::Local => {
-                        // Fails if the stream's unknown group name could belong to a local replica without state.
-                        self.check_stream(route, method)?;
-                        break;
-                    }
-                },
+                }
             }
             let mut request = Request::from_parts(offer.head, ());
             target = self.route(&mut request, method, protocol)?;
@@ -261,10 +292,41 @@ impl Forwarder {
         let is_replaying_with_leader = |group: &GroupId| {
             backend.has_leader(*group) && backend.obstacle(*group) == Some(Obstacle::Replaying)
         };
-        let Some(group) = route.id.filter(is_replaying_with_leader) else {
+        let Some(group) = route.group_id.filter(is_replaying_with_leader) else {
             return false;
         };
         tokio::time::timeout(REPLAY_TIMEOUT, backend.catch_up(group)).await == Ok(Ok(()))
+    }
+
+    /// Fails with UNAVAILABLE if a group name that the directory does not know could belong to a local replica.
+    ///
+    /// A replica learns its group's name from its data or from the catalog. A witness (a voter without data) has neither while its
+    /// group is being added to the directory.
+    fn check_no_unnamed_replica(&self) -> Result<(), Status> {
+        let catalog = self.node.gate.backend().catalog();
+        let is_unnamed = |group: &GroupId| {
+            catalog.group(group.0).is_none() && self.fitness(*group) == Fitness::Unable
+        };
+        if self.replicas().groups().iter().any(is_unnamed) {
+            let reason =
+                "this node has replicas whose names it does not know yet: ask another node";
+            return Err(BackendError::Unavailable(reason.to_owned()).into());
+        }
+        Ok(())
+    }
+
+    /// Refuses a stream with UNAVAILABLE if its unknown group name could belong to a local replica that has no state yet.
+    ///
+    /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
+    fn check_stream_for_unknown_name(&self, route: &Route, method: Method) -> Result<(), Status> {
+        let is_name_unknown = route.group_id.is_none();
+        if is_name_unknown && method.has_response_stream() && self.replicas().has_unready_replica()
+        {
+            return Err(Status::unavailable(
+                "multiraft: the group's name is unknown on this node, which has replicas without names: ask another node",
+            ));
+        }
+        Ok(())
     }
 }
 

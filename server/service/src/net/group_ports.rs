@@ -22,12 +22,10 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
     // The backend provides the wanted ports, and keeps their states for status requests.
     let backend = node.gate.backend();
-    let (mut port_changes, mut records) =
-        (node.host.machine().ports(), backend.records().changes());
-    let (mut listeners, mut tasks) = (
-        HashMap::<(GroupId, u16), AbortHandle>::new(),
-        JoinSet::new(),
-    );
+    let mut port_changes = node.host.machine().ports();
+    let mut record_changes = backend.records().changes();
+    let mut listeners = HashMap::<(GroupId, u16), AbortHandle>::new();
+    let mut tasks = JoinSet::new();
     loop {
         let wanted_ports = backend.ports();
         let mut groups_per_port = HashMap::<u16, usize>::new();
@@ -84,7 +82,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
         // Repeat when a group's options or the directory's records change, or to retry a failed port.
         tokio::select! {
             _ = port_changes.changed() => {}
-            _ = records.changed() => {}
+            _ = record_changes.changed() => {}
             () = tokio::time::sleep(RETRY_PERIOD), if has_failures => {}
         }
     }

@@ -91,27 +91,26 @@ impl ListenOptions {
 
 /// A handle that feeds the connections of additional listen addresses into a [`Listener`](super::listener::Listener).
 #[derive(Clone)]
-pub(crate) struct ExtraListeners(
-    /// The channel to the main listener.
-    pub(super) mpsc::Sender<(Accepted, ListenOptions)>,
+pub(crate) struct ExtraListeners {
+    pub(super) to_main_listener: mpsc::Sender<(Accepted, ListenOptions)>,
     /// The budget of connection slots. Each listener takes one for its own file descriptor.
-    pub(super) Arc<Budget<IpAddr>>,
-);
+    pub(super) slots: Arc<Budget<IpAddr>>,
+}
 
 impl ExtraListeners {
     /// Accepts connections on `listener` until this future or the main listener is dropped.
     pub async fn accept(self, listener: impl Into<Bound>, mut options: ListenOptions) {
         // This slot belongs to no client, so it is counted under the unspecified address.
-        let _slot = self.1.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
+        let _slot = self.slots.force_take(Ipv4Addr::UNSPECIFIED.into(), 1);
         let serving = watch::Sender::new(());
         options.serving_signal = Some(serving.subscribe());
         let incoming = listener.into();
-        while self
-            .0
-            .send((accept(&incoming).await, options.clone()))
-            .await
-            .is_ok()
-        {}
+        loop {
+            let connection = (accept(&incoming).await, options.clone());
+            if self.to_main_listener.send(connection).await.is_err() {
+                return;
+            }
+        }
     }
 }
 

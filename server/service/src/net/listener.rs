@@ -51,8 +51,9 @@ pub(crate) struct Listener {
     incoming: Bound,
     /// The options of the main listen address, `incoming`.
     pub options: ListenOptions,
-    /// The handle by which additional listen addresses submit connections, and its receiver. All addresses share the limits.
-    extra: (ExtraListeners, mpsc::Receiver<(Accepted, ListenOptions)>),
+    /// The handle by which additional listen addresses submit their connections. All addresses share the limits.
+    extra_listeners: ExtraListeners,
+    extra_connections: mpsc::Receiver<(Accepted, ListenOptions)>,
     certificates: Option<Certificates>,
     connection_rate: ConnectionRate,
     handshakes: JoinSet<io::Result<Connection>>,
@@ -78,9 +79,9 @@ pub(crate) struct Connection {
     buffered: Bytes,
     stream: Box<dyn Io>,
     /// Delays reads while the client sends too many frames.
-    meter: Option<FrameLimiter>,
+    frame_limiter: Option<FrameLimiter>,
     /// Splits bursts of HTTP/2 frames into batches.
-    pace: Option<Pacer>,
+    pacer: Option<Pacer>,
     /// Rewrites the invalid `:authority` headers that legacy clients send.
     escaper: Option<Escaper>,
     /// Whether the client's address opens connections faster than its rate limit allows.
@@ -109,8 +110,8 @@ impl Connection {
             is_http2: true,
             buffered: Bytes::new(),
             stream,
-            meter: None,
-            pace: None,
+            frame_limiter: None,
+            pacer: None,
             escaper: None,
             is_throttled: false,
         }
@@ -118,12 +119,12 @@ impl Connection {
 
     /// Enables the rate limit for received frames. Each frame is charged to `balance`, and reads wait while that is negative.
     /// Call this before the first read.
-    pub fn meter(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
+    pub fn limit_frame_rate(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
         }
         let preface = self.is_http2.then_some(PREFACE.len());
-        self.meter = Some(FrameLimiter::new(
+        self.frame_limiter = Some(FrameLimiter::new(
             balance,
             preface,
             holder(self.from.ip()),
@@ -132,9 +133,9 @@ impl Connection {
     }
 
     /// Enables the batching of HTTP/2 frames, and the rewriting of invalid `:authority` headers. Call this before the first read.
-    pub fn pace(&mut self, batches: Arc<Batches>) {
+    pub fn enable_http2_filters(&mut self, batches: Arc<Batches>) {
         if self.is_http2 {
-            self.pace = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
+            self.pacer = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
             self.escaper = Some(Escaper::new(PREFACE.len()));
             let buffered = std::mem::take(&mut self.buffered);
             self.escape(&buffered);
@@ -174,12 +175,16 @@ impl Listener {
         files: usize,
         connection_rate: ConnectionRate,
     ) -> Self {
-        let (sender, extra) = mpsc::channel(1);
+        let (to_main_listener, extra_connections) = mpsc::channel(1);
         let slots = ConnectionSlots::new(files);
         Self {
             incoming: listener.into(),
             options: ListenOptions::default(),
-            extra: (ExtraListeners(sender, slots.budget()), extra),
+            extra_listeners: ExtraListeners {
+                to_main_listener,
+                slots: slots.budget(),
+            },
+            extra_connections,
             certificates,
             connection_rate,
             handshakes: JoinSet::new(),
@@ -190,7 +195,7 @@ impl Listener {
     }
 
     pub fn extra_listeners(&self) -> ExtraListeners {
-        self.extra.0.clone()
+        self.extra_listeners.clone()
     }
 
     /// Returns the next admitted connection, with its slot. This method is cancel safe.
@@ -199,7 +204,7 @@ impl Listener {
             let finished = tokio::select! {
                 biased;
                 Some(finished) = self.handshakes.join_next() => finished,
-                Some((stream, options)) = self.extra.1.recv() => {
+                Some((stream, options)) = self.extra_connections.recv() => {
                     self.begin_handshake(stream, options);
                     continue;
                 }
@@ -225,10 +230,8 @@ impl Listener {
             .certificate
             .as_ref()
             .map(ClientCertificate::valid_for);
-        let (certificate_check, chain) = (
-            self.certificates.clone().zip(valid_for),
-            connection.chain.to_vec(),
-        );
+        let certificate_check = self.certificates.clone().zip(valid_for);
+        let chain = connection.chain.to_vec();
         async move {
             match certificate_check {
                 Some((certificates, valid_for)) => {
@@ -243,10 +246,8 @@ impl Listener {
         let mut pending_entry = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
         // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
-        let (rate_limit_wait, step_timeout) = (
-            self.connection_rate.pay(holder(from.ip())),
-            self.handshake_timeout,
-        );
+        let rate_limit_wait = self.connection_rate.pay(holder(from.ip()));
+        let step_timeout = self.handshake_timeout;
         let handshaking = async move {
             let is_throttled = timeout(step_timeout, rate_limit_wait).await?;
             // An address that accepts both TLS and plaintext sets `is_plain` from the first byte.
@@ -341,24 +342,24 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(meter) = &mut self.meter {
-            ready!(meter.poll_paid(cx));
+        if let Some(limiter) = &mut self.frame_limiter {
+            ready!(limiter.poll_paid(cx));
         }
-        if let Some(pace) = &self.pace {
-            ready!(pace.poll_ready(cx));
+        if let Some(pacer) = &self.pacer {
+            ready!(pacer.poll_ready(cx));
         }
         let start = buf.filled().len();
         ready!(self.poll_fill(cx, buf))?;
-        if let Some(pace) = &mut self.pace {
-            let end = start + pace.admit(&buf.filled()[start..]);
+        if let Some(pacer) = &mut self.pacer {
+            let end = start + pacer.admit(&buf.filled()[start..]);
             // Keep the bytes beyond this batch for the next read.
             if end < buf.filled().len() {
                 self.buffered = [&buf.filled()[end..], &self.buffered].concat().into();
                 buf.set_filled(end);
             }
         }
-        if let Some(meter) = &mut self.meter {
-            meter.count(&buf.filled()[start..]);
+        if let Some(limiter) = &mut self.frame_limiter {
+            limiter.count(&buf.filled()[start..]);
         }
         Poll::Ready(Ok(()))
     }
@@ -475,7 +476,7 @@ mod tests {
                 .0;
         let tenants = Arc::<Tenants>::default();
         tenants.of_address(holder(address.ip())).set_quota(1);
-        connection.meter(Arc::default(), tenants);
+        connection.limit_frame_rate(Arc::default(), tenants);
         let (mut read, mut buffer) = (0, [0; 16 << 10]);
         while let Ok(more) = timeout(Duration::from_millis(200), connection.read(&mut buffer)).await
         {

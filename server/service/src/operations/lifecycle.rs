@@ -70,7 +70,7 @@ impl Lifecycle {
         let rejected_ids: Refusals = groups.iter().filter_map(check).collect();
         groups.retain(|(group, _)| rejected_ids.iter().all(|(other, _)| other != group));
         // A group without a known term has no local replica yet.
-        let is_new = |(group, _): &(GroupId, _)| self.events.term(*group).is_none();
+        let is_new = |(group, _): &(GroupId, _)| !self.events.has_replica(*group);
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
         let failed = self.host.bootstrap_all(groups.clone()).await;
         let mut refused = Vec::new();

@@ -113,7 +113,7 @@ fn metrics_scope<B: Backend>(
         // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
-        // `group_of_page` returns the selected group, or the default one.
+        // The page describes the selected group, or else the default one.
         Ok(()) => Ok((
             Some(gate.group_of_page(&metadata, extensions)?),
             includes_node_series,

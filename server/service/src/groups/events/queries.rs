@@ -36,6 +36,11 @@ impl EventHub {
         self.node_state.lock().groups.keys().copied().collect()
     }
 
+    /// Whether the group has a local replica, in any state.
+    pub(crate) fn has_replica(&self, group: GroupId) -> bool {
+        self.node_state.lock().groups.contains_key(&group)
+    }
+
     /// Whether the node has no replicas.
     pub(crate) fn is_empty(&self) -> bool {
         self.node_state.lock().groups.is_empty()

@@ -1,7 +1,8 @@
-//! The headers that describe the client of a forwarded call.
+//! Builds the request head with which this node forwards a client's call to another node.
 //!
-//! These headers are trusted only on a tunnel, which is an HTTP/2 connection between two nodes. If a client sets them itself,
-//! they are not passed on.
+//! The receiver has no connection to the client, so extra headers carry what it would have learnt from one: the client's
+//! certificates and address, and the host name and port that it has used. These headers are trusted only on a tunnel, which is an
+//! HTTP/2 connection between two nodes. If a client sets them itself, they are not passed on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::groups::route::{Authority, DedicatedPort};
 use crate::methods::is_group_page;
 
 /// The headers in which clients send tokens.
-const TOKENS: [&str; 2] = ["authorization", "token"];
+const TOKEN_HEADERS: [&str; 2] = ["authorization", "token"];
 /// One certificate of the client's chain, as DER.
 pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
 /// The client's address.
@@ -62,22 +63,20 @@ impl Credentials {
                 headers.insert(name, value.clone());
             }
         }
-        for (name, value) in TOKENS
-            .into_iter()
-            .zip([self.bearer.as_ref(), head.headers.get("token")])
-        {
+        let tokens = [self.bearer.as_ref(), head.headers.get("token")];
+        for (name, value) in TOKEN_HEADERS.into_iter().zip(tokens) {
             if let Some(mut value) = value.cloned() {
                 value.set_sensitive(true); // clients share the tunnel's HPACK table, which must not hold their secrets
                 headers.insert(name, value);
             }
         }
         let authority = head.extensions.get().map(|Authority(name)| name.clone());
-        let own_port_flag = head.extensions.get().map(|DedicatedPort(_)| "1".to_owned());
+        let dedicated_port_flag = head.extensions.get().map(|DedicatedPort(_)| "1".to_owned());
         for (name, text) in [
             (GROUP_METADATA, group.map(ToString::to_string)),
             (CLIENT, Some(self.from.to_string())),
             (AUTHORITY, authority),
-            (DEDICATED_PORT, own_port_flag),
+            (DEDICATED_PORT, dedicated_port_flag),
         ] {
             if let Some(text) = text {
                 let value = text.try_into();
@@ -109,7 +108,7 @@ pub(super) fn head_bytes(head: &Parts) -> usize {
 }
 
 pub(super) fn has_token(headers: &HeaderMap) -> bool {
-    TOKENS.iter().any(|name| headers.contains_key(*name))
+    TOKEN_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
 /// Returns the address of a forwarded call's client.
@@ -118,16 +117,14 @@ pub(crate) fn client_address(headers: &HeaderMap) -> Option<SocketAddr> {
 }
 
 /// Builds the request head of a forwarded call. For a health or metrics page, the group goes into the query string.
-pub(super) fn outgoing(
+pub(super) fn outgoing_head(
     head: &Parts,
     mut headers: HeaderMap,
     group: Option<&GroupRef>,
 ) -> Result<Parts, Status> {
+    let path = head.uri.path();
     // The tunnel determines the destination, so the authority is a placeholder.
-    let (path, uri) = (
-        head.uri.path(),
-        Uri::builder().scheme("http").authority("peer"),
-    );
+    let uri = Uri::builder().scheme("http").authority("peer");
     let uri = match group.filter(|_| is_group_page(path)) {
         Some(group) => {
             headers.remove(header::CONTENT_TYPE);
@@ -140,6 +137,7 @@ pub(super) fn outgoing(
     outgoing.uri = uri
         .build()
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
-    (outgoing.method, outgoing.headers) = (head.method.clone(), headers);
+    outgoing.method = head.method.clone();
+    outgoing.headers = headers;
     Ok(outgoing)
 }

@@ -1,7 +1,11 @@
 //! Forwards a client's call to another node, by offering it to one member of its group after another until one accepts it.
 //!
-//! The `Route` lists the members to try. A member that declines reports its [`Fitness`], which says how well its replica can
-//! serve. If all members decline, the call is offered again to the best of them, as a last resort.
+//! The `Route` lists the members to try. They come from the *catalog*, which is this node's copy of the cluster's metadata, or else
+//! from a local replica. There are two rounds:
+//! 1. Only a healthy member accepts. A member that declines reports its [`Fitness`], which says how well its replica can serve.
+//! 2. If all have declined, the call is offered as a last resort to those that are fitter than the local replica.
+//!
+//! If no member accepts, the caller tries again later, serves the call itself, or fails it.
 
 use std::time::Instant;
 
@@ -62,7 +66,8 @@ enum MemberReply {
 impl<'a> Offer<'a> {
     pub fn new(
         forwarder: &'a Forwarder,
-        (head, upload): (Parts, Upload),
+        head: Parts,
+        upload: Upload,
         method: Method,
         client: Credentials,
         call: &'a OpenCall,
@@ -89,79 +94,80 @@ impl<'a> Offer<'a> {
     /// 1. The leader dies, and the watches that were forwarded to it end.
     /// 2. The client resumes them at once, and a member refuses them with "no leader".
     /// 3. etcd's client treats that error as final, so a Kubernetes API server lists all its objects again.
-    pub async fn make(&mut self, route: &Route) -> Result<OfferOutcome, Status> {
-        let Some(mut head) = self.outgoing(route)? else {
-            return self
-                .is_handled_locally(route)
-                .then_some(OfferOutcome::Local)
-                .ok_or_else(tls_required_error);
+    pub async fn send_to_members(&mut self, route: &Route) -> Result<OfferOutcome, Status> {
+        let Some(mut head) = self.outgoing_head(route)? else {
+            return if self.is_handled_locally(route) {
+                Ok(OfferOutcome::Local)
+            } else {
+                Err(tls_required_error())
+            };
         };
         let lane = self.lane(&head)?;
         // After the timeout, the call is not retried any more.
         let has_timed_out = self.started_at.elapsed() > ROUTE_TIMEOUT;
-        let (mut declined, mut is_overdue) = (Vec::new(), false);
-        for member in &route.members {
+        let (mut declined, mut has_overdue_member) = (Vec::new(), false);
+        for member @ (node, _) in &route.members {
             match self.try_member(route, member, &head, lane).await? {
                 MemberReply::Accepted(response) => return Ok(OfferOutcome::Accepted(response)),
-                MemberReply::Declined(fitness) => declined.push((member.0, fitness)),
-                MemberReply::Overdue => is_overdue = true,
+                MemberReply::Declined(fitness) => declined.push((*node, fitness)),
+                MemberReply::Overdue => has_overdue_member = true,
             }
         }
         let is_electing = declined
             .iter()
             .any(|(_, fitness)| *fitness == Fitness::Waiting);
-        if is_electing
-            && !has_timed_out
-            && self.is_stream()
-            && head.headers.contains_key(NEEDS_LEADER)
-        {
+        let is_stream_needing_leader = self.is_stream() && head.headers.contains_key(NEEDS_LEADER);
+        if is_electing && is_stream_needing_leader && !has_timed_out {
             return Ok(OfferOutcome::Retry);
         }
         head.headers
             .insert(LAST_RESORT, HeaderValue::from_static("1"));
         let local_fitness = self.own_fitness(route);
         for node in last_resorts(local_fitness, declined) {
-            if let Some(member) = route.members.iter().find(|member| member.0 == node)
+            if let Some(member) = route.members.iter().find(|(id, _)| *id == node)
                 && let MemberReply::Accepted(response) =
                     self.try_member(route, member, &head, lane).await?
             {
                 return Ok(OfferOutcome::Accepted(response));
             }
         }
-        // This node cannot serve the call. A retry may succeed if the cluster's metadata lists the members, or if one was slow.
-        if local_fitness == Fitness::Unable && !has_timed_out && (route.is_recorded || is_overdue) {
+        // A retry may succeed if the catalog lags behind a replica move, or if a member was only slow.
+        let may_succeed_later = route.is_from_catalog || has_overdue_member;
+        if local_fitness == Fitness::Unable && may_succeed_later && !has_timed_out {
             Ok(OfferOutcome::Retry)
         } else if self.is_handled_locally(route) {
             Ok(OfferOutcome::Local)
         } else {
-            Err(no_member_error(route.group.as_ref(), &route.members))
+            Err(no_member_error(route.group_ref.as_ref(), &route.members))
         }
     }
 
     fn own_fitness(&self, route: &Route) -> Fitness {
         route
-            .id
+            .group_id
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
     /// Returns whether this node handles a call that no member accepts. It does so if it has a usable replica. It also does so if
-    /// the cluster's metadata has no record of the group, because the local error is then the most informative.
+    /// the catalog has no record of the group, because the local error is then the most informative.
     fn is_handled_locally(&self, route: &Route) -> bool {
-        self.own_fitness(route) != Fitness::Unable || (route.group.is_some() && !route.is_recorded)
+        self.own_fitness(route) != Fitness::Unable
+            || (route.group_ref.is_some() && !route.is_from_catalog)
     }
 
     /// Builds the request head of the forwarded call. Returns `None` if the call has a secret that must not be sent without TLS.
-    fn outgoing(&self, route: &Route) -> Result<Option<Parts>, Status> {
-        let (forwarder, group) = (self.forwarder, route.group.as_ref());
+    fn outgoing_head(&self, route: &Route) -> Result<Option<Parts>, Status> {
+        let (forwarder, group) = (self.forwarder, route.group_ref.as_ref());
         let mut headers = self.client.headers(&self.head, group)?;
         // The directory id names the cluster in which this node has looked up the receiver.
         if let Ok(cluster) = forwarder.agent.cluster() {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
         }
-        let is_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
-        let may_forward = forwarder.has_peer_tls || !(is_secret && forwarder.node.about.has_tls);
+        let has_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
+        let needs_tls = has_secret && forwarder.node.about.has_tls;
+        let may_forward = forwarder.has_peer_tls || !needs_tls;
         may_forward
-            .then(|| envelope::outgoing(&self.head, headers, group))
+            .then(|| envelope::outgoing_head(&self.head, headers, group))
             .transpose()
     }
 
@@ -197,8 +203,8 @@ impl<'a> Offer<'a> {
         head: &Parts,
         lane: Lane,
     ) -> Result<MemberReply, BackendError> {
-        // `switch_to` marks the previously tried member as slow.
-        if let Some(group) = route.id.filter(|_| self.method.kind == Kind::Keys) {
+        // Moving on to this member marks the previous one as slow.
+        if let Some(group) = route.group_id.filter(|_| self.method.kind == Kind::Keys) {
             let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
                 .get_or_insert_with(|| attempts.begin(group, *peer))
@@ -211,9 +217,9 @@ impl<'a> Offer<'a> {
                 .links
                 .connect((*peer, lane), address)
                 .await?;
-            let (body, body_sender) = self.upload.offer();
+            let (body, body_sender) = self.upload.body_for_member();
             let request = Request::from_parts(head.clone(), body);
-            // `call_until_peer_is_down` gives up as soon as the peer counts as down.
+            // Only a call that is safe to repeat may be given up before its response.
             let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
                 connection.call_until_peer_is_down(request).await?
             } else {
@@ -222,13 +228,13 @@ impl<'a> Offer<'a> {
             Ok((response, body_sender))
         };
         let (response, body_sender) = match calling.await {
-            Ok(calling) => calling,
+            Ok(sent) => sent,
             Err(CallFailure::NotSent) => return Ok(MemberReply::Declined(Fitness::Unable)),
             Err(CallFailure::Overdue) => return Ok(MemberReply::Overdue),
             Err(CallFailure::Lost) => return Err(BackendError::Timeout),
         };
         if response.status() == StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE {
-            return Ok(MemberReply::Declined(Fitness::Unable)); // a member of an earlier release
+            return Ok(MemberReply::Declined(Fitness::Unable)); // a member of an earlier release has a lower limit
         }
         if let Some(fitness) = declined_fitness(response.headers(), self.method) {
             return Ok(MemberReply::Declined(fitness));
@@ -247,8 +253,8 @@ impl<'a> Offer<'a> {
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
 fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // `ELSEWHERE` marks a call that another node can serve. A lock or an election (`LockOrElection`) is not repeated even then,
-        // because it may have entered its wait queue before the replica left the group.
+        // `ELSEWHERE` marks a call that another node can serve. A lock or an election is not repeated even then, because it may
+        // have entered its wait queue before the replica left the group.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::LockOrElection)
             .then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {
@@ -285,7 +291,7 @@ fn no_member_error(group: Option<&GroupRef>, members: &[(NodeId, PeerAddress)]) 
 mod tests {
     use multiraft_engine::types::GroupId;
 
-    use super::super::hosting::refusal;
+    use super::super::receive::refusal;
     use super::super::with_flag;
     use super::*;
 
@@ -299,7 +305,10 @@ mod tests {
         ] {
             let status = with_flag(refusal(GroupId(7), fitness), DECLINED);
             let headers = status.metadata().clone().into_headers();
-            assert_eq!(declined_fitness(&headers, Method::of("")), Some(fitness));
+            assert_eq!(
+                declined_fitness(&headers, Method::non_grpc()),
+                Some(fitness)
+            );
         }
     }
 }

@@ -17,6 +17,7 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Frame;
 use multiraft_engine::types::GroupId;
+use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -87,7 +88,7 @@ impl Upload {
 
     /// Returns a request body for one member. For a bidirectional stream, that body stays empty until the returned sender is passed
     /// to [`Self::start`].
-    pub fn offer(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
+    pub fn body_for_member(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
         match self {
             Self::Message(message) => (message.clone().into(), None),
             Self::ClientStream(body) => (std::mem::take(body), None),
@@ -103,9 +104,9 @@ impl Upload {
     }
 
     /// Releases a bidirectional stream to the member that has accepted the call.
-    pub fn start(&mut self, start: Option<oneshot::Sender<Body>>) {
-        if let (Self::Duplex(body), Some(start)) = (self, start) {
-            drop(start.send(std::mem::take(body))); // the member may have ended the call
+    pub fn start(&mut self, body_sender: Option<oneshot::Sender<Body>>) {
+        if let (Self::Duplex(body), Some(body_sender)) = (self, body_sender) {
+            drop(body_sender.send(std::mem::take(body))); // the member may have ended the call
         }
     }
 
@@ -128,9 +129,11 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 /// ends with a timeout, which clients do not retry automatically.
 pub(super) async fn relay(
     response: Response<Body>,
-    (method, protocol): (Method, Protocol),
+    method: Method,
+    protocol: Protocol,
     upload_error: UploadError,
-    (admission, group): (&Admission, GroupId),
+    admission: &Admission,
+    group: GroupId,
 ) -> Result<Response<Body>, Status> {
     let (mut head, body) = response.into_parts();
     // A status in the headers means that the response has no body.
@@ -163,20 +166,18 @@ pub(super) async fn relay(
             .as_ref()
             .and_then(Frame::data_ref)
             .map_or(0, |data| max_buffered_bytes(data, protocol));
-        let reservation = reserve_response(admission, group, bytes).await;
-        // If the budget is exhausted, only a repeatable call gets a retryable error. A write has already taken effect.
-        if let Some(reservation) = reservation.map_err(|busy| {
-            if method.is_repeatable() {
-                busy
-            } else {
-                response_too_large()
-            }
-        })? {
+        let reservation = match reserve_response(admission, group, bytes).await {
+            Ok(reservation) => reservation,
+            Err(busy) if method.is_repeatable() => return Err(busy),
+            // A write has already taken effect, so its error must not make the client retry.
+            Err(_) => return Err(response_too_large()),
+        };
+        if let Some(reservation) = reservation {
             head.extensions.insert(reservation);
         }
         stream::iter(first.map(Ok)).chain(frames).right_stream()
     };
-    // gRPC reports an error in the trailers. A plain HTTP request (`HttpPage`) has none, so its body is aborted.
+    // gRPC reports an error in the trailers. An HTTP page has none, so its body is aborted.
     let frames = frames.map(move |frame| match frame {
         Err(status) if protocol != Protocol::HttpPage => {
             let mut trailers = HeaderMap::new();
@@ -196,8 +197,11 @@ pub(super) async fn relay(
 fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
     // The buffered bytes are bounded by twice the flow-control window of a call.
     let window = 2 * CALL_WINDOW_BYTES as usize;
-    let length = |&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length) as usize;
-    let message = first.first_chunk().map_or(window, length);
+    // A gRPC message starts with a compression flag and its length.
+    let message = match first.first_chunk::<PREFIX_BYTES>() {
+        Some(&[_, length @ ..]) => u32::from_be_bytes(length) as usize,
+        None => window,
+    };
     match protocol {
         Protocol::OfficialGrpc | Protocol::OtherGrpc => message.min(window),
         Protocol::Json => message, // the gateway translates whole messages
@@ -244,9 +248,8 @@ async fn relay_stream(
             Some(Err(status)) => break status,
             Some(frame) => frame,
         };
-        let Err(mpsc::error::SendTimeoutError::Timeout(frame)) =
-            client.send_timeout(frame, STALL_TIMEOUT).await
-        else {
+        let sent = client.send_timeout(frame, STALL_TIMEOUT).await;
+        let Err(SendTimeoutError::Timeout(frame)) = sent else {
             continue;
         };
         // The client is not reading. Reserve memory for what the tunnel may buffer, or else end the stream.

@@ -20,12 +20,13 @@ use tonic::body::Body;
 
 use super::{DECLINED, with_flag};
 use crate::methods::Method;
-use crate::net::dispatch::builders;
+use crate::net::dispatch::tunnel_builder;
 
 /// Declines all calls until the channel closes, which happens when the started node takes over new tunnels. The open tunnels are
 /// then shut down, and the peers dial again.
 pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
-    let ((stop, stopped), mut connections) = (watch::channel(()), JoinSet::new());
+    let (stop, stopped) = watch::channel(());
+    let mut connections = JoinSet::new();
     while let Some(tunnel) = tunnels.recv().await {
         connections.spawn(serve(tunnel.stream, stopped.clone()));
     }
@@ -34,9 +35,7 @@ pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
 }
 
 async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
-    // The second builder has the HTTP settings for tunnels.
-    let [_, builder] = builders(u32::MAX);
-    let builder = builder.http2_only();
+    let builder = tunnel_builder().http2_only();
     let connection = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
     let mut connection = Box::pin(connection);
     let ended = tokio::select! {

@@ -82,7 +82,7 @@ impl Probes {
                 .retain(|peer, _| current_peers.contains_key(peer));
             let traffic = node.transport.traffic();
             // A group without a term has no replica on this node any more.
-            traffic.retain(|group| node.events.term(group).is_some());
+            traffic.retain(|group| node.events.has_replica(group));
         }
     }
 }

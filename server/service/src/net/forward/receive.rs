@@ -3,12 +3,15 @@
 //! A node that cannot serve a client's call forwards it to a member of the group, over an HTTP/2 connection called a *tunnel*.
 //! The node offers the call in up to two rounds. In the first, only a healthy replica ([`Fitness::Fit`]) accepts it. If all members
 //! decline, the node offers the call again as a last resort, and a less healthy replica may accept it.
+//!
+//! The *directory* is the optional Raft group that stores the cluster's metadata. Without it, only those calls are forwarded to which
+//! every member gives the same response.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderValue, Request};
+use axum::http::{HeaderMap, HeaderValue, Request};
 use multiraft_engine::types::GroupId;
 use multiraft_server_client::GROUP_METADATA;
 use multiraft_server_cluster::internal::health::Obstacle;
@@ -82,26 +85,17 @@ impl Forwarder {
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        // A tunnel connects to any node with the expected id, even to one that was wiped and has unrelated groups. The id of the
-        // directory (the cluster's metadata group) detects that.
-        let own_directory_id = || Some(HeaderValue::from(self.agent.cluster().ok()?.directory_id));
-        if request
-            .headers()
-            .get(DIRECTORY)
-            .is_some_and(|sent| Some(sent) != own_directory_id().as_ref())
-        {
-            return Err(Status::unavailable(
-                "this node belongs to another directory, or to none",
-            ));
-        }
-        // A call is `forwardable` if every member gives the same response. Other client calls are forwarded only in a
-        // cluster with a directory.
+        self.check_same_directory(request.headers())?;
         let is_page = is_group_page(request.uri().path());
-        let is_routed = method.is_etcd_api() || method.role().is_some() || is_page;
-        if !(method.is_for_any_member() || (is_routed && self.agent.is_enrolled())) {
+        let is_admin_call = method.role().is_some();
+        let is_forwarded_with_directory = method.is_etcd_api() || is_admin_call || is_page;
+        let may_be_forwarded =
+            method.is_for_any_member() || (is_forwarded_with_directory && self.agent.is_enrolled());
+        if !may_be_forwarded {
             return Err(Status::permission_denied("this call cannot be forwarded"));
         }
-        let (gate, certificate) = (&self.node.gate, self.certificate(request)?);
+        let gate = &self.node.gate;
+        let certificate = self.verify_client_certificate(request)?;
         Principal::new(gate.backend().access().cloned(), certificate).identify(request)?;
         let authority = request
             .headers()
@@ -116,7 +110,6 @@ impl Forwarder {
         }
         let group = with_metadata(request, |metadata, extensions| {
             if is_page {
-                // A client with any role may request the HTTP pages of any group. `group_of_page` resolves the group by that rule.
                 gate.group_of_page(metadata, extensions)
             } else {
                 gate.group_of(metadata, extensions)
@@ -126,17 +119,7 @@ impl Forwarder {
         if request.headers().contains_key(DEDICATED_PORT) {
             request.extensions_mut().insert(DedicatedPort(group));
         }
-        let fitness = match self.fitness_for_peers(group) {
-            // A request about this member, such as its status, can be served as a last resort by any replica with a state.
-            Fitness::Unable if !method.is_for_any_member() && self.node.events.is_ready(group) => {
-                Fitness::Sick
-            }
-            // A drained node accepts data calls only as a last resort.
-            Fitness::Fit if method.is_for_any_member() && self.is_drained_follower(group) => {
-                Fitness::Waiting
-            }
-            fitness => fitness,
-        };
+        let fitness = self.fitness_for_forwarded_call(group, method);
         let round = if request.headers().contains_key(LAST_RESORT) {
             Round::LastResort
         } else {
@@ -145,16 +128,45 @@ impl Forwarder {
         if !accepts_call(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // A lock or election call (a `LockOrElection`) may rightly wait for a long time, so `wait_until_abandoned` does not apply to it.
-        Ok((round == Round::First
+        // After a last resort, the peer has no other member to try. A lock or an election may rightly wait for a long time.
+        let may_be_abandoned = round == Round::First
             && method.is_for_any_member()
-            && method.kind != Kind::LockOrElection)
-            .then_some(group))
+            && method.kind != Kind::LockOrElection;
+        Ok(may_be_abandoned.then_some(group))
+    }
+
+    /// Fails if the sender belongs to another cluster. A tunnel connects to any node with the expected id, even to one that was wiped
+    /// and has unrelated groups.
+    fn check_same_directory(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let Some(sender_directory_id) = headers.get(DIRECTORY) else {
+            return Ok(());
+        };
+        match self.agent.cluster() {
+            Ok(own) if *sender_directory_id == HeaderValue::from(own.directory_id) => Ok(()),
+            _ => Err(Status::unavailable(
+                "this node belongs to another directory, or to none",
+            )),
+        }
+    }
+
+    /// Returns the fitness by which this node accepts or declines a call of this method.
+    fn fitness_for_forwarded_call(&self, group: GroupId, method: Method) -> Fitness {
+        match self.fitness_for_peers(group) {
+            // A request about this member, such as its status, can be served as a last resort by any replica with a state.
+            Fitness::Unable if !method.is_for_any_member() && self.replicas().is_ready(group) => {
+                Fitness::Sick
+            }
+            // A drained node accepts data calls only as a last resort.
+            Fitness::Fit if method.is_for_any_member() && self.is_drained_follower(group) => {
+                Fitness::Waiting
+            }
+            fitness => fitness,
+        }
     }
 
     /// Returns whether the operator has drained this node, and this node does not lead the group.
     fn is_drained_follower(&self, group: GroupId) -> bool {
-        self.node.host.is_drained() && self.node.events.leader(group) != Some(self.node.about.node)
+        self.node.host.is_drained() && self.replicas().leader(group) != Some(self.own_id())
     }
 
     /// Returns the replica's fitness for a forwarded call. The peer can try other members, so it need not wait for
@@ -173,7 +185,8 @@ impl Forwarder {
     pub async fn wait_until_abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         // Allow one election for a read, and two for a write, before the first check.
-        tokio::time::sleep(election_time * if method.is_repeatable() { 1 } else { 2 }).await;
+        let elections = if method.is_repeatable() { 1 } else { 2 };
+        tokio::time::sleep(election_time * elections).await;
         loop {
             let fitness = self.fitness_for_peers(group);
             if fitness != Fitness::Fit && method.is_repeatable() {
@@ -190,20 +203,18 @@ impl Forwarder {
     /// to neither the leader nor any other member with data.
     async fn is_left_behind(&self, group: GroupId) -> bool {
         if self.node.gate.backend().obstacle(group) == Some(Obstacle::Stuck) {
-            let replica = self.node.host.status(&[group]).await;
-            return replica
+            let statuses = self.node.host.status(&[group]).await;
+            return statuses
                 .iter()
                 .any(|replica| replica.applied < replica.commit);
         }
-        let (members, connected) = (
-            self.node.events.other_data_members(group),
-            self.node.events.connected(),
-        );
+        let members = self.replicas().other_data_members(group);
+        let connected = self.replicas().connected();
         !self.reaches_leader(group) && !members.iter().any(|(node, _)| connected.contains(node))
     }
 
     /// Returns the client's certificate, after verifying it as a TLS handshake with this node would.
-    fn certificate<B>(
+    fn verify_client_certificate<B>(
         &self,
         request: &mut Request<B>,
     ) -> Result<Option<ClientCertificate>, Status> {
@@ -217,11 +228,12 @@ impl Forwarder {
         let Some((certificates, verifier)) =
             certificates.and_then(|tls| Some((tls, tls.verifier()?)))
         else {
-            return sent.is_empty().then_some(None).ok_or_else(|| {
-                Status::unauthenticated(
-                    "this node has no authority to verify the client's certificate",
-                )
-            });
+            if sent.is_empty() {
+                return Ok(None);
+            }
+            return Err(Status::unauthenticated(
+                "this node has no authority to verify the client's certificate",
+            ));
         };
         let cached = self
             .verified_chains
@@ -256,10 +268,10 @@ impl Forwarder {
     /// Returns whether this node is the leader, or is connected to it. A quiesced replica may still name a leader
     /// that it cannot reach.
     fn reaches_leader(&self, group: GroupId) -> bool {
-        let events = &self.node.events;
+        let replicas = self.replicas();
         let is_reachable =
-            |leader| leader == self.node.about.node || events.connected().contains(&leader);
-        events.leader(group).is_some_and(is_reachable)
+            |leader| leader == self.own_id() || replicas.connected().contains(&leader);
+        replicas.leader(group).is_some_and(is_reachable)
     }
 }
 
