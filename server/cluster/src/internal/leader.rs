@@ -36,7 +36,8 @@ pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
 /// not make them look silent.
 const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
 /// The minimum and maximum interval between two comparisons of records with nodes that do not report.
-pub const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(16)];
+const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
+pub const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(16);
 
 /// The state of the leader's node, which the caller passes to each step.
 pub struct View {
@@ -82,14 +83,14 @@ pub struct Limits {
     /// The maximum number of records in one transaction.
     pub batch_records: usize,
     /// How long a deleted group's data is kept.
-    pub kept_millis: u64,
+    pub retention_millis: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             batch_records: BATCH_RECORDS,
-            kept_millis: RETENTION_MILLIS,
+            retention_millis: RETENTION_MILLIS,
         }
     }
 }
@@ -136,7 +137,7 @@ impl Leader {
             has_failed: false,
             led: Duration::ZERO,
             last_round: Duration::ZERO,
-            compare_interval: COMPARE_INTERVALS[0],
+            compare_interval: MIN_COMPARE_INTERVAL,
         }
     }
 
@@ -215,7 +216,7 @@ impl Leader {
             )?;
             let (led, millis) = (self.led, view.millis);
             self.directory = Directory::with_retention(
-                self.limits.kept_millis,
+                self.limits.retention_millis,
                 log.clone(),
                 Now { led, millis },
             );
@@ -257,8 +258,8 @@ impl Leader {
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
         let nodes = nodes_to_compare(&self.directory, own);
         self.compare_interval = match nodes[..] {
-            [] => COMPARE_INTERVALS[0],
-            _ => COMPARE_INTERVALS[1].min(2 * self.compare_interval),
+            [] => MIN_COMPARE_INTERVAL,
+            _ => MAX_COMPARE_INTERVAL.min(2 * self.compare_interval),
         };
         (nodes, self.compare_interval)
     }

@@ -207,7 +207,7 @@ impl Steward<'_> {
         // `copied` returns the sent bytes and the total bytes of the snapshot transfer.
         let (sent, total) = self
             .replicas
-            .copied(status.group, learner)
+            .snapshot_progress(status.group, learner)
             .unwrap_or((0, 1));
         let waits_for = format!("the copy of the group's state to node {learner}");
         Some(Next::Wait(COPY_PERCENT * sent / total.max(1), waits_for))

@@ -43,7 +43,8 @@ use crate::{
 };
 
 /// The minimum and maximum interval between two steps. The interval grows while the record stays the same.
-pub const STEP_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(500)];
+pub const MIN_STEP_PAUSE: Duration = Duration::from_millis(10);
+pub const MAX_STEP_PAUSE: Duration = Duration::from_millis(500);
 /// The time limit of one attempt to join. A replica that is catching up continues between attempts.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a removed replica waits to learn of its removal from its group. The other members may need its vote until then.
@@ -53,7 +54,7 @@ const ABSENCE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// A group's name, port and fence according to its own log. They may differ from its record.
 #[derive(Debug, Clone, Default)]
-pub struct Logged {
+pub struct LoggedSettings {
     pub name: String,
     pub port: u32,
     pub fence: Option<Fence>,
@@ -69,12 +70,12 @@ pub trait Replicas {
     fn has_left(&self, group: GroupId) -> bool;
     /// Whether the replica has stopped because a quorum recovery has left it out.
     fn is_outcast(&self, group: GroupId) -> bool;
-    fn logged(&self, group: GroupId) -> Logged;
+    fn logged(&self, group: GroupId) -> LoggedSettings;
     fn is_connected(&self, peer: NodeId) -> bool;
     /// Whether a voter is reachable and makes progress. See [`Verdicts::is_working`](super::health::Verdicts::is_working).
     fn is_working(&self, group: GroupId, voter: NodeId) -> bool;
     /// Returns the sent bytes and the total bytes of a snapshot transfer to a peer.
-    fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)>;
+    fn snapshot_progress(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)>;
 }
 
 /// The state of a node at one moment, from which the steward decides.
@@ -82,7 +83,7 @@ pub struct Steward<'a> {
     pub node: NodeId,
     pub catalog: &'a Catalog,
     /// Whether the directory's leader has just confirmed that the catalog is current.
-    pub is_current: bool,
+    pub is_catalog_current: bool,
     pub replicas: &'a dyn Replicas,
 }
 
@@ -98,11 +99,11 @@ enum Need {
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
     /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a directory that a recovery replaced.
-    SetAside,
+    ExportAndDiscard,
     /// The record says that a recovery has left this replica out.
     StopOutcast,
     /// The group has removed this replica, and the replica has not learnt that from its log.
-    Retire,
+    LeaveAfterRemoval,
     /// The record lists a replica that this node does not have.
     ReportAbsence,
 }
@@ -115,17 +116,17 @@ pub enum Action {
     Bootstrap(Membership),
     Join(Membership),
     /// Confirm the leadership with a read index, and pass the group's status to [`Task::lead`].
-    Confirm,
+    ConfirmLeadership,
     Propose(Bytes),
     /// Propose a membership change. If it is refused, report the update to the directory.
     Change(Box<ConfChange>, Option<GroupUpdate>),
     TransferLeadership(NodeId),
     /// Report this update to the directory.
-    Publish(GroupUpdate),
+    Report(GroupUpdate),
     /// Stop the replica as an outcast, and keep its data.
     Stop,
     /// Export the replica to a file, and discard it if that succeeds.
-    SetAside,
+    ExportAndDiscard,
     /// Delete the replica without an export.
     Discard,
 }
@@ -149,7 +150,7 @@ impl Task {
             group,
             last: None,
             since: Duration::ZERO,
-            pause: STEP_PAUSES[0],
+            pause: MIN_STEP_PAUSE,
         })
     }
 
@@ -158,7 +159,7 @@ impl Task {
         let need = steward.need(self.group)?;
         let state = (need, steward.version(self.group));
         if self.last.replace(state) != Some(state) {
-            (self.since, self.pause) = (now, STEP_PAUSES[0]);
+            (self.since, self.pause) = (now, MIN_STEP_PAUSE);
         }
         let (waited, record) = (
             now.saturating_sub(self.since),
@@ -168,26 +169,26 @@ impl Task {
             (Need::Bootstrap, Some(record)) => {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
-            (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
+            (Need::ExportAndDiscard, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The directory may still decide in favour of the history that includes this voter.
-            (Need::SetAside, Some(record)) if steward.may_rely_on_replica(record, waited) => {
+            (Need::ExportAndDiscard, Some(record)) if steward.must_keep_outcast(record, waited) => {
                 Action::Wait
             }
             // A replica that cannot be exported stays until its tenant is purged.
-            (Need::SetAside, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
-                Action::SetAside
+            (Need::ExportAndDiscard, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
+                Action::ExportAndDiscard
             }
-            (Need::SetAside | Need::Purge, _) => Action::Discard,
+            (Need::ExportAndDiscard | Need::Purge, _) => Action::Discard,
             // A fence may be proposed even if the catalog is not current. The remaining actions need a current catalog.
             (Need::Lead, Some(record)) if steward.fence_command(record).is_some() => {
-                Action::Confirm
+                Action::ConfirmLeadership
             }
-            _ if !steward.is_current => Action::Wait,
+            _ if !steward.is_catalog_current => Action::Wait,
             (Need::Join, Some(record)) => steward
                 .membership_for_join(record)
                 .map_or(Action::Wait, Action::Join),
-            (Need::Lead, _) => Action::Confirm,
-            (Need::StopOutcast | Need::Retire, Some(record))
+            (Need::Lead, _) => Action::ConfirmLeadership,
+            (Need::StopOutcast | Need::LeaveAfterRemoval, Some(record))
                 if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
             {
                 assert!(
@@ -198,18 +199,18 @@ impl Task {
                 match (need, record.epoch) {
                     // The replica is exported, because a record does not prove that the members have its writes. Their disks may
                     // have been rolled back.
-                    (Need::Retire, 0) => Action::SetAside,
+                    (Need::LeaveAfterRemoval, 0) => Action::ExportAndDiscard,
                     _ => Action::Stop,
                 }
             }
             (Need::ReportAbsence, Some(record)) if waited > ABSENCE_REPORT_DELAY => {
-                Action::Publish(GroupUpdate::Absent(record.revision))
+                Action::Report(GroupUpdate::Absent(record.revision))
             }
             _ => Action::Wait,
         })
     }
 
-    /// Returns the action after [`Action::Confirm`]. The status is ignored if the record has changed since the read index began.
+    /// Returns the action after [`Action::ConfirmLeadership`]. The status is ignored if the record has changed since the read index began.
     pub fn lead(&self, steward: &Steward, status: &GroupStatus, now: Duration) -> Action {
         assert_eq!(
             status.group, self.group,
@@ -226,30 +227,30 @@ impl Task {
         }
         let logged = steward.replicas.logged(self.group);
         let fence = logged.fence;
-        let mut group_state = sighting(self.group, &status.membership, logged);
-        group_state.epoch = epoch(status.term);
+        let mut report = sighting(self.group, &status.membership, logged);
+        report.epoch = epoch(status.term);
         let Some(record) = steward.catalog.group(self.group.0) else {
-            return Action::Publish(GroupUpdate::Seen(group_state.into()));
+            return Action::Report(GroupUpdate::Seen(report.into()));
         };
         if let Some(command) = steward.fence_command(record) {
             return Action::Propose(command);
         }
-        group_state.revision = record.revision;
-        group_state.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
+        report.revision = record.revision;
+        report.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
         // A logged fence is reported before any move continues, unless the directory has yet to learn of a quorum recovery.
-        let is_urgent = group_state.is_fenced && !shows_unrecorded_recovery(record, &group_state);
-        match (steward.is_current, record.is_pinned || is_urgent) {
+        let is_urgent = report.is_fenced && !shows_unrecorded_recovery(record, &report);
+        match (steward.is_catalog_current, record.is_pinned || is_urgent) {
             (false, _) => Action::Wait,
-            (true, true) => report_if_needed(record, group_state),
+            (true, true) => report_if_needed(record, report),
             (true, false) => {
-                steward.advance_move(record, status, group_state, now.saturating_sub(self.since))
+                steward.advance_move(record, status, report, now.saturating_sub(self.since))
             }
         }
     }
 
     /// Returns the time until the next step, and lengthens the following interval.
     pub fn pause(&mut self) -> Duration {
-        let next = (self.pause + self.pause / 2).min(STEP_PAUSES[1]);
+        let next = (self.pause + self.pause / 2).min(MAX_STEP_PAUSE);
         std::mem::replace(&mut self.pause, next)
     }
 }
@@ -271,7 +272,7 @@ pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<
 }
 
 /// Returns the report of a group's state for the directory, which is called a `Sighting`.
-pub fn sighting(group: GroupId, membership: &Membership, logged: Logged) -> Sighting {
+pub fn sighting(group: GroupId, membership: &Membership, logged: LoggedSettings) -> Sighting {
     let members_where = |is_voter: bool| {
         let members = membership.members.iter();
         let members = members.filter(|(_, member)| (member.role == MemberRole::Voter) == is_voter);
@@ -296,16 +297,16 @@ fn is_changing(record: &GroupRecord) -> bool {
 }
 
 /// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
-fn needs_report(record: &GroupRecord, group_state: &Sighting) -> bool {
+fn needs_report(record: &GroupRecord, report: &Sighting) -> bool {
     is_changing(record)
-        || (&group_state.nodes, &group_state.other_members)
+        || (&report.nodes, &report.other_members)
             != (&record.nodes, &record.other_members)
-        || (group_state.has_met_all && !record.founders.is_empty())
+        || (report.has_met_all && !record.founders.is_empty())
 }
 
-pub(super) fn report_if_needed(record: &GroupRecord, group_state: Sighting) -> Action {
-    if needs_report(record, &group_state) {
-        Action::Publish(GroupUpdate::Seen(group_state.into()))
+pub(super) fn report_if_needed(record: &GroupRecord, report: Sighting) -> Action {
+    if needs_report(record, &report) {
+        Action::Report(GroupUpdate::Seen(report.into()))
     } else {
         Action::Wait
     }
@@ -331,9 +332,9 @@ impl Steward<'_> {
     }
 
     /// Whether an outcast replica must be kept for now, because the directory has not confirmed that it is an outcast.
-    fn may_rely_on_replica(&self, record: &GroupRecord, waited: Duration) -> bool {
+    fn must_keep_outcast(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
-        let is_overdue = self.is_current && waited > REMOVAL_TIMEOUT;
+        let is_overdue = self.is_catalog_current && waited > REMOVAL_TIMEOUT;
         let may_record_be_stale =
             record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
         let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
@@ -372,17 +373,17 @@ impl Steward<'_> {
             is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former_directory || self.replicas.is_outcast(group) {
             // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
-            let group_state = sighting(group, &membership, Logged::default());
+            let report = sighting(group, &membership, LoggedSettings::default());
             let is_unrelated_record = record
-                .is_some_and(|it| !same_group(it, &group_state) && !it.outcasts.contains(&me));
+                .is_some_and(|it| !same_group(it, &report) && !it.outcasts.contains(&me));
             let must_keep = is_unrelated_record && is_purged_tenant(self.catalog, group.0);
-            return (!must_keep).then_some(Need::SetAside);
+            return (!must_keep).then_some(Need::ExportAndDiscard);
         }
         let leads = leader == Some(self.node);
         let leader_need = if leads { Need::Lead } else { Need::StandBy };
         let Some(record) = record else {
             // A group with an id below `FIRST_GROUP_ID` was bootstrapped by an operator. Its leader reports it to get a record.
-            return (group.0 < FIRST_GROUP_ID && self.is_current).then_some(leader_need);
+            return (group.0 < FIRST_GROUP_ID && self.is_catalog_current).then_some(leader_need);
         };
         if record.outcasts.contains(&me) {
             return Some(Need::StopOutcast);
@@ -395,9 +396,9 @@ impl Steward<'_> {
             // This is the common case.
             return None;
         }
-        let group_state = sighting(group, &membership, Logged::default());
+        let report = sighting(group, &membership, LoggedSettings::default());
         // The first branch handles a record that describes an unrelated group with the same id.
-        if !is_member && !same_group(record, &group_state) {
+        if !is_member && !same_group(record, &report) {
             None
         } else if is_purged {
             Some(Need::Purge)
@@ -407,12 +408,12 @@ impl Steward<'_> {
             Some(Need::Join)
         } else if !is_member && !leads && !record.is_pinned {
             let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
-            (!reaches_leader && group_state.configuration < record.configuration)
-                .then_some(Need::Retire)
+            (!reaches_leader && report.configuration < record.configuration)
+                .then_some(Need::LeaveAfterRemoval)
         } else {
             let needs_proposal = self.fence_command(record).is_some()
                 || self.member_with_new_address(record, &membership).is_some();
-            (needs_proposal || needs_report(record, &group_state)).then_some(leader_need)
+            (needs_proposal || needs_report(record, &report)).then_some(leader_need)
         }
     }
 
@@ -464,7 +465,7 @@ impl Steward<'_> {
             || self.catalog.nodes_on_older_release().is_empty()
         {
             fence::is_newer(wanted, logged.fence).then(|| fence::encode(wanted, name))
-        } else if self.is_current && logged.name != name {
+        } else if self.is_catalog_current && logged.name != name {
             let (name, replaces) = (name.to_owned(), logged.name);
             encode_command(Request::Name(GroupName { name, replaces })).ok()
         } else {

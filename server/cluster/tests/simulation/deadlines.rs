@@ -45,7 +45,7 @@ impl World {
     pub fn judge_batch(&mut self, id: NodeId, order: Option<&Order>, batch: &Records) {
         let (now, office) = (self.now(), self.nodes[&id].office.as_ref().unwrap());
         let catalog = office.leader.directory().catalog();
-        let kept = Duration::from_millis(self.limits.kept_millis);
+        let kept = Duration::from_millis(self.limits.retention_millis);
         for new in batch.groups.iter().filter(|new| !is_live(new)) {
             let Some(old) = catalog
                 .group(new.group_id)

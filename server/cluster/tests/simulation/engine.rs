@@ -18,7 +18,7 @@ use multiraft_logdb::sim::SimDisk;
 use multiraft_proto::cluster::Records;
 use multiraft_proto::kv_command::Fence;
 use multiraft_server_cluster::internal::FIRST_DIRECTORY;
-use multiraft_server_cluster::internal::steward::{Logged, Replicas};
+use multiraft_server_cluster::internal::steward::{LoggedSettings, Replicas};
 use prost::Message;
 
 use crate::world::World;
@@ -321,8 +321,8 @@ impl Replicas for Engine {
         self.supervision.is_outcast(group)
     }
 
-    fn logged(&self, group: GroupId) -> Logged {
-        let logged = |state: &Ledger| Logged {
+    fn logged(&self, group: GroupId) -> LoggedSettings {
+        let logged = |state: &Ledger| LoggedSettings {
             name: state.name.clone(),
             port: 0,
             fence: state.fence,
@@ -338,7 +338,7 @@ impl Replicas for Engine {
         self.is_connected(voter)
     }
 
-    fn copied(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
+    fn snapshot_progress(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
         None
     }
 }

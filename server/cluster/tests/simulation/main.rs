@@ -129,7 +129,7 @@ fn an_undeleted_group_outlives_the_time_of_its_purge() {
         group,
         ..UndeleteGroupRequest::default()
     }));
-    world.pass(world.limits.kept_millis * SECOND / 1000);
+    world.pass(world.limits.retention_millis * SECOND / 1000);
     assert_eq!(world.judge.newest.named(name).len(), 1);
 }
 

@@ -96,7 +96,7 @@ impl Node {
         Steward {
             node: self.id,
             catalog: &self.catalog,
-            is_current: self.leader(now).is_some(),
+            is_catalog_current: self.leader(now).is_some(),
             replicas: &self.engine,
         }
     }
@@ -284,7 +284,7 @@ impl World {
             let (date, node) = (self.date(), self.node(id));
             let (mut task, _) = node.tasks.remove(&group).unwrap();
             if let Some(action) = task.next(&node.steward(now), date) {
-                let wait = if matches!(action, Action::Confirm) {
+                let wait = if matches!(action, Action::ConfirmLeadership) {
                     PATIENCE
                 } else {
                     task.pause()
@@ -296,7 +296,7 @@ impl World {
     }
 
     fn act(&mut self, id: NodeId, group: GroupId, action: Action) {
-        if !matches!(action, Action::Wait | Action::Confirm) {
+        if !matches!(action, Action::Wait | Action::ConfirmLeadership) {
             self.trace(format_args!("node {id}, group {group}: {action:?}"));
         }
         let (now, tick, node) = (self.now(), self.tick, self.node(id));
@@ -307,7 +307,7 @@ impl World {
                 node.joins.insert(group, now + JOIN_TIMEOUT);
                 ShardInput::Join(group, membership, Box::new(drop))
             }
-            Action::Confirm => {
+            Action::ConfirmLeadership => {
                 let then = move |world: &mut Self, read: Option<bool>| {
                     if let Some(action) =
                         read.and_then(|_| world.confirmed(id, group, now + PATIENCE))
@@ -338,12 +338,12 @@ impl World {
                 );
             }
             Action::TransferLeadership(heir) => ShardInput::TransferLeadership(group, heir),
-            Action::Publish(update) => return node.updates.extend([(group, update)]),
+            Action::Report(update) => return node.updates.extend([(group, update)]),
             Action::Stop => {
                 node.engine.shard.stop_replica_for_export(group);
                 return self.judge.on_stop(id, group);
             }
-            Action::SetAside => {
+            Action::ExportAndDiscard => {
                 if self.export(id, group) {
                     self.act(id, group, Action::Discard);
                 }

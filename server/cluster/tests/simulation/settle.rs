@@ -236,7 +236,7 @@ impl World {
                 format!("{what}: {record:?}")
             });
             if record.state() == State::Deleted
-                && self.limits.kept_millis * SECOND / 1000 < PATIENCE
+                && self.limits.retention_millis * SECOND / 1000 < PATIENCE
             {
                 return Err(unrest("a deleted group outlasts its day"));
             }

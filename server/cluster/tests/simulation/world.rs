@@ -95,7 +95,7 @@ impl World {
             lateness: 0.0,
             limits: Limits {
                 batch_records: [2, 2, 2, 3, usual.batch_records][(seed % 5) as usize],
-                kept_millis: [usual.kept_millis, 10_000, 35_000][(seed % 3) as usize],
+                retention_millis: [usual.retention_millis, 10_000, 35_000][(seed % 3) as usize],
             },
             batch_crashes: 0.0,
             judge: Judge::default(),

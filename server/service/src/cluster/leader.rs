@@ -18,7 +18,7 @@ use multiraft_proto::cluster::{
     SurveyResponse,
 };
 use multiraft_server_cluster::internal::leader::{
-    self, COMPARE_INTERVALS, Input, Limits, Next, ROUND_PERIOD, View,
+    self, MAX_COMPARE_INTERVAL, Input, Limits, Next, ROUND_PERIOD, View,
 };
 use multiraft_server_cluster::internal::leading::{self, Completion};
 use multiraft_server_cluster::{list, position};
@@ -212,7 +212,7 @@ impl Leader {
 
     /// Runs [`Self::compare_records`] for these nodes concurrently, each with a timeout.
     async fn compare_with_all(&self, nodes: Vec<NodeId>) {
-        let compare_records = |node| timeout(COMPARE_INTERVALS[1], self.compare_records(node));
+        let compare_records = |node| timeout(MAX_COMPARE_INTERVAL, self.compare_records(node));
         join_all(nodes.into_iter().map(compare_records)).await;
     }
 

@@ -13,7 +13,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::Sighting;
 use multiraft_server_cluster::internal::follow::CONTACT_LIFETIME;
 use multiraft_server_cluster::internal::steward::{
-    self, Action, JOIN_TIMEOUT, Logged, Replicas, STEP_PAUSES, Steward, Task,
+    self, Action, JOIN_TIMEOUT, LoggedSettings, Replicas, MAX_STEP_PAUSE, MIN_STEP_PAUSE, Steward, Task,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -49,14 +49,14 @@ impl Replicas for Agent {
 
     /// Returns the group's name, port and fence, as the replica has applied them from its log. A fence is a log entry after which
     /// the group refuses requests for its former name, or all requests.
-    fn logged(&self, group: GroupId) -> Logged {
+    fn logged(&self, group: GroupId) -> LoggedSettings {
         let machine = self.node.host.machine();
         let port = machine
             .ports()
             .borrow()
             .get(&group)
             .map_or(0, |port| (*port).into());
-        machine.with_fence(group, |fence, name| Logged {
+        machine.with_fence(group, |fence, name| LoggedSettings {
             name: name.to_owned(),
             port,
             fence,
@@ -73,7 +73,7 @@ impl Replicas for Agent {
     }
 
     /// Returns the bytes sent and the total bytes of the snapshot transfer to `peer`, if one is running.
-    fn copied(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)> {
+    fn snapshot_progress(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)> {
         let mut transfers = self.node.transport.transfers().into_iter();
         let transfer = transfers.find(|(it, _)| (it.group, it.to) == (group, peer));
         transfer.map(|(_, bytes)| bytes)
@@ -89,11 +89,11 @@ impl Agent {
     /// Calls `decide` with a view of the current records and the local replicas.
     pub(super) fn with_steward<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
         // The leader is looked up first, so that the records below are at least as new as the version that it has confirmed.
-        let is_current = self.records().current_leader().is_some();
+        let is_catalog_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
             catalog: &self.records().read(),
-            is_current,
+            is_catalog_current,
             replicas: self,
         })
     }
@@ -119,7 +119,7 @@ impl Agent {
                 }
                 () = self.new_replicas.notified() => {
                     // The short delay lets one scan cover many new replicas.
-                    next_scan = next_scan.min(Instant::now() + 5 * STEP_PAUSES[0]);
+                    next_scan = next_scan.min(Instant::now() + 5 * MIN_STEP_PAUSE);
                     continue;
                 }
             };
@@ -158,9 +158,9 @@ impl Agent {
         mut action: Action,
     ) -> Result<(), StdError> {
         let host = &self.node.host;
-        // Only a group's leader may take some actions. The task then returns `Confirm` first, and `Task::lead` returns the action
+        // Only a group's leader may take some actions. The task then returns `ConfirmLeadership` first, and `Task::lead` returns the action
         // itself once the leadership is confirmed.
-        if matches!(action, Action::Confirm) {
+        if matches!(action, Action::ConfirmLeadership) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_TIMEOUT).await?;
             let status = host
@@ -171,7 +171,7 @@ impl Agent {
             action = self.with_steward(|steward| task.lead(steward, &status, now()));
         }
         match action {
-            Action::Wait | Action::Confirm => {}
+            Action::Wait | Action::ConfirmLeadership => {}
             Action::Bootstrap(initial_members) => {
                 // `founding` adds the current command format to the membership of a new group.
                 host.bootstrap(group, convert::founding(initial_members))
@@ -192,19 +192,19 @@ impl Agent {
                 }
             }
             Action::TransferLeadership(successor) => host.transfer_leadership(group, successor),
-            Action::Publish(update) => self.queue_update(group, update),
+            Action::Report(update) => self.queue_update(group, update),
             // The replica stops, and keeps its data.
             Action::Stop => host.stop_replica_for_export(group),
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
-            Action::SetAside => {
+            Action::ExportAndDiscard => {
                 self.export_outcast(group).await?;
                 // The group may have come to need this replica again during the export.
                 let next = self.with_steward(|steward| task.next(steward, now()));
-                if matches!(next, Some(Action::SetAside)) {
+                if matches!(next, Some(Action::ExportAndDiscard)) {
                     host.discard(group);
                 }
                 // The pause lets the engine discard the replica, which happens at its next tick.
-                sleep(STEP_PAUSES[1]).await;
+                sleep(MAX_STEP_PAUSE).await;
             }
             Action::Discard => host.discard(group),
         }
