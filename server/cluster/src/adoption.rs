@@ -31,7 +31,7 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     for description in descriptions {
         let node = description.node.clone().unwrap_or_default();
         let id = node.node_id;
-        if ![0, directory_id].contains(&description.directory_id) {
+        if description.directory_id != 0 && description.directory_id != directory_id {
             let obstacle = format!("node {id} belongs to another directory");
             report.obstacles.push(obstacle);
         } else if *incarnations.entry(id).or_insert(node.incarnation) != node.incarnation {
@@ -54,7 +54,9 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
         let newest = replicas
             .values()
             .max_by_key(|replica| replica.configuration);
-        for replica in newest.iter().filter(|_| catalog.group(id).is_none()) {
+        if let Some(replica) = newest
+            && catalog.group(id).is_none()
+        {
             report.obstacles.extend(routing_conflict(catalog, replica));
             names.entry(&replica.name).or_insert_with(Vec::new).push(id);
             let port = u16::try_from(replica.port).unwrap_or(0);

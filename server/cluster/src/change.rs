@@ -44,14 +44,20 @@ impl Change {
         let mut cluster = self.cluster.unwrap_or(*current);
         let mut batches = split(take(&mut self.nodes), take(&mut self.groups), records);
         // A change of only the cluster's settings still needs one transaction.
-        batches.extend((batches.is_empty() && cluster != *current).then(Records::default));
+        if batches.is_empty() && cluster != *current {
+            batches.push(Records::default());
+        }
         // `since` is the revision that a copy of the records must have before it applies the batch.
         for (since, batch) in (current.revision..).zip(&mut batches) {
             cluster.revision = since + 1;
-            (batch.cluster, batch.since) = (Some(cluster), since);
-            let nodes = batch.nodes.iter_mut().map(|node| &mut node.revision);
-            let groups = batch.groups.iter_mut().map(|group| &mut group.revision);
-            nodes.chain(groups).for_each(|it| *it = cluster.revision);
+            batch.cluster = Some(cluster);
+            batch.since = since;
+            for node in &mut batch.nodes {
+                node.revision = cluster.revision;
+            }
+            for group in &mut batch.groups {
+                group.revision = cluster.revision;
+            }
         }
         batches
     }

@@ -37,15 +37,24 @@ fn differ(one: u64, other: u64) -> bool {
 /// Tags the batches that follow `catalog` with the tenure `id`. A tenure's first batch also gets the directory's own record, with
 /// the extended list of tenures. The batches are the records that the leader is about to write.
 pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
-    let is_new = catalog.cluster().is_some_and(|it| it.tenure != id);
-    let (true, Some(old), Some(first)) = (is_new, catalog.directory(), batches.first_mut()) else {
+    let is_new_tenure = catalog
+        .cluster()
+        .is_some_and(|cluster| cluster.tenure != id);
+    if !is_new_tenure {
+        return;
+    }
+    let (Some(old), Some(first)) = (catalog.directory(), batches.first_mut()) else {
         return;
     };
     let first_revision = first.since + 1;
     let mut tenures = old.tenures.clone();
     tenures.push(Tenure { id, first_revision });
     tenures.drain(..tenures.len().saturating_sub(MAX_TENURES));
-    if first.groups.iter().all(|it| it.group_id != old.group_id) {
+    if first
+        .groups
+        .iter()
+        .all(|group| group.group_id != old.group_id)
+    {
         first.groups.push(GroupRecord {
             revision: first_revision,
             ..old.clone()
@@ -54,7 +63,7 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     for batch in batches {
         batch.cluster.get_or_insert_default().tenure = id;
         let mut groups = batch.groups.iter_mut();
-        if let Some(new) = groups.find(|it| it.group_id == old.group_id) {
+        if let Some(new) = groups.find(|group| group.group_id == old.group_id) {
             new.tenures.clone_from(&tenures);
         }
     }
@@ -83,7 +92,7 @@ impl Catalog {
         }
         // The comparison uses the older of the two generations.
         let id = directory_group(own.generation.min(other.generation));
-        let Some(theirs) = records.groups.iter().find(|it| it.group_id == id) else {
+        let Some(theirs) = records.groups.iter().find(|group| group.group_id == id) else {
             // The records lack the directory's own record, so they all have one tenure. They can be checked only if they span this
             // catalog's revision.
             return own.generation == other.generation

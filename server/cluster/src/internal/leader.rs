@@ -24,7 +24,7 @@ use multiraft_proto::cluster::{Changed, ClusterRecord, NodeRecord, Records, Repo
 use tonic::Status;
 
 use super::leading::{
-    change_for_order, check_log, divergent_histories_error, no_leader, nodes_to_compare,
+    change_for_order, check_log_is_current, divergent_histories_error, no_leader, nodes_to_compare,
 };
 use crate::change::{BATCH_RECORDS, split};
 use crate::record::RETENTION_MILLIS;
@@ -147,19 +147,27 @@ impl Leader {
             Input::Loaded { log, copy } => return self.on_loaded(view, log, copy),
             Input::Written(outcome) => return self.on_written(view, outcome),
             Input::Round(started_at) => {
-                let elapsed =
-                    started_at.saturating_sub(std::mem::replace(&mut self.last_round, started_at));
+                let elapsed = started_at.saturating_sub(self.last_round);
+                self.last_round = started_at;
                 self.led += elapsed.min(MAX_ROUND_TIME);
-                let (led, millis) = (self.led, view.millis);
-                self.begin_change(view)?.tick(Now { led, millis })
+                let now = self.now(view);
+                self.begin_change(view)?.tick(now)
             }
             Input::Order(order) => change_for_order(self.begin_change(view)?, &order)?,
             Input::Enrol(nodes) => self.begin_change(view)?.enrol(nodes)?,
         };
         let mut batches = change.batches_of(&self.directory.cluster(), self.limits.batch_records);
         tenures::tag_batches(&mut batches, self.directory.catalog(), self.tenure.get());
-        (self.unwritten_batches, self.response) = (batches.into(), change.response);
+        self.unwritten_batches = batches.into();
+        self.response = change.response;
         self.advance(view, None)
+    }
+
+    fn now(&self, view: &View) -> Now {
+        Now {
+            led: self.led,
+            millis: view.millis,
+        }
     }
 
     fn begin_change(&mut self, view: &View) -> Result<&mut Directory, Status> {
@@ -209,30 +217,30 @@ impl Leader {
         }
         if let Some(log) = self.initial_records.take() {
             // A node whose copy is newer than the log must not lead, because it would assign ids and revisions a second time.
-            check_log(
+            check_log_is_current(
                 self.group_and_term.0,
                 &log.cluster.unwrap_or_default(),
                 &view.copy,
             )?;
-            let (led, millis) = (self.led, view.millis);
             self.directory = Directory::with_retention(
                 self.limits.retention_millis,
                 log.clone(),
-                Now { led, millis },
+                self.now(view),
             );
             self.check_history(view)?;
-            (self.last_round, written) = (view.now, Some(log));
+            self.last_round = view.now;
+            written = Some(log);
         }
         Ok((written, Next::Done(std::mem::take(&mut self.response))))
     }
 
     /// Returns the term, or an error if this node may no longer lead.
     pub fn check(&self, view: &View) -> Result<Term, Status> {
-        // This fails if the node's copy is newer than the directory's log.
-        check_log(self.group_and_term.0, &self.directory.cluster(), &view.copy)?;
+        let (group, term) = self.group_and_term;
+        check_log_is_current(group, &self.directory.cluster(), &view.copy)?;
         self.check_history(view)?;
-        let leads = view.group_and_term == Some(self.group_and_term) && !self.has_failed;
-        leads.then_some(self.group_and_term.1).ok_or_else(no_leader)
+        let leads = view.group_and_term == Some((group, term)) && !self.has_failed;
+        leads.then_some(term).ok_or_else(no_leader)
     }
 
     /// Fails if the node's copy and the leader's records come from divergent histories.

@@ -34,7 +34,7 @@ pub fn divergent_histories_error() -> Status {
 ///
 /// The copy is ahead of the log after a recovery, or after the log was rolled back. Such a node must not lead, because it would
 /// give out ids and revisions a second time.
-pub(super) fn check_log(
+pub(super) fn check_log_is_current(
     group: GroupId,
     log: &ClusterRecord,
     copy: &ClusterRecord,

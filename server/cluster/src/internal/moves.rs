@@ -57,12 +57,12 @@ impl Steward<'_> {
     ) -> Option<(NodeId, PeerAddress)> {
         let catalog = self.catalog;
         let members = membership.members.iter().filter(|_| !record.is_pinned);
-        // A member's address changes only if no other member has the new one.
         let mut moved = members.filter(|(node, member)| {
             catalog
                 .node(node.get())
                 .is_some_and(|node| node.raft_address != member.address.to_string())
         });
+        // A member's address changes only if no other member has the new one.
         let is_unused = |address: &PeerAddress| {
             membership
                 .members
@@ -84,17 +84,17 @@ impl Steward<'_> {
     ) -> Action {
         // A move to an outcast is skipped. An outcast is a node that a quorum recovery has left out of the group. It is about to
         // delete its replica, even if that replica has only just joined.
-        let step = record
+        let active_move = record
             .r#move
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
         // The move is also skipped until the record shows the latest quorum recovery, so that its learner is removed below.
         // That learner may have joined the group both before and after the recovery, and may hold the discarded history.
-        let step = step.filter(|_| !shows_unrecorded_recovery(record, &sighting));
+        let active_move = active_move.filter(|_| !shows_unrecorded_recovery(record, &sighting));
         // `other_members` lists the members that are not voters with data. All but the move's target are removed.
         let mut extra_members = sighting
             .other_members
             .iter()
-            .filter(|node| step.is_none_or(|step| step.to != **node));
+            .filter(|node| active_move.is_none_or(|step| step.to != **node));
         let mut change = ConfChange {
             expected: Some(status.membership.index),
             ..ConfChange::new(Transition::Auto, Vec::new())
@@ -112,13 +112,13 @@ impl Steward<'_> {
         {
             change.changes.push(Change::Update(node));
             change.addresses.insert(node, address);
-        } else if let Some(step) = step.filter(|_| sighting.nodes == record.nodes) {
+        } else if let Some(step) = active_move.filter(|_| sighting.nodes == record.nodes) {
             match self.next_step(step, status) {
                 Next::Change(changes) => change.changes = changes,
                 Next::TransferLeadership(target) => return Action::TransferLeadership(target),
                 Next::Wait(percent, waits_for) => {
-                    (sighting.percent, sighting.waits_for) =
-                        (u32::try_from(percent).unwrap_or(0), waits_for);
+                    sighting.percent = u32::try_from(percent).unwrap_or(0);
+                    sighting.waits_for = waits_for;
                 }
             }
         }
@@ -129,7 +129,7 @@ impl Steward<'_> {
         "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
         Action::Change(
             change.into(),
-            step.map(|_| GroupUpdate::Seen(sighting.into())),
+            active_move.map(|_| GroupUpdate::Seen(sighting.into())),
         )
     }
 
@@ -157,7 +157,8 @@ impl Steward<'_> {
         let responds = |node: NodeId| {
             node == me
                 || (self.replicas.is_connected(node)
-                    && follower(status, node).is_some_and(|it| it.matched >= membership.index))
+                    && follower(status, node)
+                        .is_some_and(|progress| progress.matched >= membership.index))
         };
         let is_retired_or_failing = |node: NodeId| {
             self.catalog
@@ -180,17 +181,14 @@ impl Steward<'_> {
             let targets =
                 targets.filter(|node| *node != me && Some(*node) != to && responds(*node));
             if let Some(target) =
-                targets.max_by_key(|node| follower(status, *node).map(|it| it.matched))
+                targets.max_by_key(|node| follower(status, *node).map(|progress| progress.matched))
             {
                 return Next::TransferLeadership(target);
             }
         }
-        Next::Change(
-            to.map(Change::Voter)
-                .into_iter()
-                .chain(from.map(Change::Remove))
-                .collect(),
-        )
+        let promotion = to.map(Change::Voter);
+        let removal = from.map(Change::Remove);
+        Next::Change(promotion.into_iter().chain(removal).collect())
     }
 
     /// Returns the wait for a learner that is still catching up, or `None` once it has caught up.
@@ -204,12 +202,14 @@ impl Steward<'_> {
             let waits_for = format!("node {learner} to catch up");
             return (missing_entries > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, waits_for));
         }
-        // `copied` returns the sent bytes and the total bytes of the snapshot transfer.
-        let (sent, total) = self
+        let (sent_bytes, total_bytes) = self
             .replicas
             .snapshot_progress(status.group, learner)
             .unwrap_or((0, 1));
         let waits_for = format!("the copy of the group's state to node {learner}");
-        Some(Next::Wait(COPY_PERCENT * sent / total.max(1), waits_for))
+        Some(Next::Wait(
+            COPY_PERCENT * sent_bytes / total_bytes.max(1),
+            waits_for,
+        ))
     }
 }

@@ -72,11 +72,8 @@ pub fn check_survivor(
     replica: &GroupStatus,
     survivors: &BTreeSet<NodeId>,
 ) -> Result<(), Status> {
-    let (group, term, voters) = (
-        replica.group,
-        replica.term,
-        replica.membership.configuration().voters,
-    );
+    let (group, term) = (replica.group, replica.term);
+    let voters = replica.membership.configuration().voters;
     let are_quorum = replica.membership.joint.is_none()
         && 2 * voters.intersection(survivors).count() > voters.len();
     if catalog.cluster().is_some() && is_directory(group.0) {
@@ -205,9 +202,9 @@ impl Recovery {
             }
         }
         // A retired node may be the founder only if no other node survives.
-        if find_node(self.founder.get())
-            .is_none_or(|node| node.wish() == Wish::Retired && survivors.clone().next().is_some())
-        {
+        let has_survivors = survivors.clone().next().is_some();
+        let founder = find_node(self.founder.get());
+        if founder.is_none_or(|node| node.wish() == Wish::Retired && has_survivors) {
             return Err(refused(format!(
                 "node {} is retired: name another node in --endpoint",
                 self.founder

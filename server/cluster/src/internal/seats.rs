@@ -95,7 +95,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     }
     if !catalog
         .nodes()
-        .any(|it| are_ids_of_one_seat(it.node_id, node))
+        .any(|other| are_ids_of_one_seat(other.node_id, node))
     {
         return Ok(());
     }
@@ -112,7 +112,8 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
                 Unhealed::FormerVoter(id)
             });
         }
-        if 2 * group.nodes.iter().copied().filter(is_retired).count() >= group.nodes.len() {
+        let retired_voters = group.nodes.iter().copied().filter(is_retired).count();
+        if 2 * retired_voters >= group.nodes.len() {
             // The group has lost its quorum on other nodes, and cannot grow.
             continue;
         }

@@ -99,11 +99,11 @@ enum Need {
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
     /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a directory that a recovery replaced.
-    ExportAndDiscard,
+    SetAside,
     /// The record says that a recovery has left this replica out.
     StopOutcast,
     /// The group has removed this replica, and the replica has not learnt that from its log.
-    LeaveAfterRemoval,
+    Retire,
     /// The record lists a replica that this node does not have.
     ReportAbsence,
 }
@@ -159,26 +159,25 @@ impl Task {
         let need = steward.need(self.group)?;
         let state = (need, steward.version(self.group));
         if self.last.replace(state) != Some(state) {
-            (self.since, self.pause) = (now, MIN_STEP_PAUSE);
+            self.since = now;
+            self.pause = MIN_STEP_PAUSE;
         }
-        let (waited, record) = (
-            now.saturating_sub(self.since),
-            steward.catalog.group(self.group.0),
-        );
+        let waited = now.saturating_sub(self.since);
+        let record = steward.catalog.group(self.group.0);
         Some(match (need, record) {
             (Need::Bootstrap, Some(record)) => {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
-            (Need::ExportAndDiscard, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
+            (Need::SetAside, _) if !steward.replicas.is_outcast(self.group) => Action::Stop,
             // The directory may still decide in favour of the history that includes this voter.
-            (Need::ExportAndDiscard, Some(record)) if steward.must_keep_outcast(record, waited) => {
+            (Need::SetAside, Some(record)) if steward.must_keep_outcast(record, waited) => {
                 Action::Wait
             }
             // A replica that cannot be exported stays until its tenant is purged.
-            (Need::ExportAndDiscard, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
+            (Need::SetAside, _) if !is_purged_tenant(steward.catalog, self.group.0) => {
                 Action::ExportAndDiscard
             }
-            (Need::ExportAndDiscard | Need::Purge, _) => Action::Discard,
+            (Need::SetAside | Need::Purge, _) => Action::Discard,
             // A fence may be proposed even if the catalog is not current. The remaining actions need a current catalog.
             (Need::Lead, Some(record)) if steward.fence_command(record).is_some() => {
                 Action::ConfirmLeadership
@@ -188,7 +187,7 @@ impl Task {
                 .membership_for_join(record)
                 .map_or(Action::Wait, Action::Join),
             (Need::Lead, _) => Action::ConfirmLeadership,
-            (Need::StopOutcast | Need::LeaveAfterRemoval, Some(record))
+            (Need::StopOutcast | Need::Retire, Some(record))
                 if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
             {
                 assert!(
@@ -199,7 +198,7 @@ impl Task {
                 match (need, record.epoch) {
                     // The replica is exported, because a record does not prove that the members have its writes. Their disks may
                     // have been rolled back.
-                    (Need::LeaveAfterRemoval, 0) => Action::ExportAndDiscard,
+                    (Need::Retire, 0) => Action::ExportAndDiscard,
                     _ => Action::Stop,
                 }
             }
@@ -210,7 +209,8 @@ impl Task {
         })
     }
 
-    /// Returns the action after [`Action::ConfirmLeadership`]. The status is ignored if the record has changed since the read index began.
+    /// Returns the action after [`Action::ConfirmLeadership`]. The status is ignored if the record has changed since the read
+    /// index began.
     pub fn lead(&self, steward: &Steward, status: &GroupStatus, now: Duration) -> Action {
         assert_eq!(
             status.group, self.group,
@@ -239,12 +239,12 @@ impl Task {
         report.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
         // A logged fence is reported before any move continues, unless the directory has yet to learn of a quorum recovery.
         let is_urgent = report.is_fenced && !shows_unrecorded_recovery(record, &report);
-        match (steward.is_catalog_current, record.is_pinned || is_urgent) {
-            (false, _) => Action::Wait,
-            (true, true) => report_if_needed(record, report),
-            (true, false) => {
-                steward.advance_move(record, status, report, now.saturating_sub(self.since))
-            }
+        if !steward.is_catalog_current {
+            Action::Wait
+        } else if record.is_pinned || is_urgent {
+            report_if_needed(record, report)
+        } else {
+            steward.advance_move(record, status, report, now.saturating_sub(self.since))
         }
     }
 
@@ -259,15 +259,15 @@ impl Task {
 ///
 /// A position is the directory's generation and revision. All groups are returned if the generation has changed.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
-    let (generation, revision) = std::mem::replace(
-        last_position,
-        catalog.cluster().map(position).unwrap_or_default(),
-    );
-    let changed = catalog.groups_since(if generation == last_position.0 {
-        revision
+    let (last_generation, last_revision) = *last_position;
+    let (generation, revision) = catalog.cluster().map(position).unwrap_or_default();
+    *last_position = (generation, revision);
+    let since = if generation == last_generation {
+        last_revision
     } else {
         0
-    });
+    };
+    let changed = catalog.groups_since(since);
     changed.map(|group| GroupId(group.group_id)).collect()
 }
 
@@ -299,8 +299,7 @@ fn is_changing(record: &GroupRecord) -> bool {
 /// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
 fn needs_report(record: &GroupRecord, report: &Sighting) -> bool {
     is_changing(record)
-        || (&report.nodes, &report.other_members)
-            != (&record.nodes, &record.other_members)
+        || (&report.nodes, &report.other_members) != (&record.nodes, &record.other_members)
         || (report.has_met_all && !record.founders.is_empty())
 }
 
@@ -315,12 +314,17 @@ pub(super) fn report_if_needed(record: &GroupRecord, report: Sighting) -> Action
 impl Steward<'_> {
     /// Returns the local voters without a usable state, and the unreachable or stalled voters of the groups that this node leads.
     pub fn unfit_voters(&self) -> Vec<Voter> {
-        let (me, replicas, mut unfit) = (self.node, self.replicas, Vec::new());
-        let is_local_voter =
-            |it: &&GroupRecord| it.nodes.contains(&me.get()) && it.state() != State::Purged;
+        let (me, replicas) = (self.node, self.replicas);
+        let mut unfit = Vec::new();
+        let is_local_voter = |record: &&GroupRecord| {
+            record.nodes.contains(&me.get()) && record.state() != State::Purged
+        };
         for record in self.catalog.groups().filter(is_local_voter) {
-            let group @ GroupId(group_id) = GroupId(record.group_id);
-            let leads = replicas.replica(group).is_some_and(|it| it.1 == Some(me));
+            let group_id = record.group_id;
+            let group = GroupId(group_id);
+            let leads = replicas
+                .replica(group)
+                .is_some_and(|(_, leader)| leader == Some(me));
             let is_unfit = |node: &&u32| match NodeId::new(**node) {
                 Some(peer) if peer != me => leads && !replicas.is_working(group, peer),
                 Some(_) | None => !replicas.has_state(group) || replicas.is_outcast(group),
@@ -374,10 +378,11 @@ impl Steward<'_> {
         if is_former_directory || self.replicas.is_outcast(group) {
             // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
             let report = sighting(group, &membership, LoggedSettings::default());
-            let is_unrelated_record = record
-                .is_some_and(|it| !same_group(it, &report) && !it.outcasts.contains(&me));
+            let is_unrelated_record = record.is_some_and(|record| {
+                !same_group(record, &report) && !record.outcasts.contains(&me)
+            });
             let must_keep = is_unrelated_record && is_purged_tenant(self.catalog, group.0);
-            return (!must_keep).then_some(Need::ExportAndDiscard);
+            return (!must_keep).then_some(Need::SetAside);
         }
         let leads = leader == Some(self.node);
         let leader_need = if leads { Need::Lead } else { Need::StandBy };
@@ -388,28 +393,29 @@ impl Steward<'_> {
         if record.outcasts.contains(&me) {
             return Some(Need::StopOutcast);
         }
-        let (is_member, is_purged) = (
-            members(record).any(|node| node == me),
-            record.state() == State::Purged,
-        );
-        if !leads && !is_purged && !is_changing(record) && (is_member || record.is_pinned) {
-            // This is the common case.
+        let is_member = members(record).any(|node| node == me);
+        let is_purged = record.state() == State::Purged;
+        let is_record_stable = !is_purged && !is_changing(record);
+        let belongs_here = is_member || record.is_pinned;
+        // The common case: a follower of a group that is not changing.
+        if !leads && is_record_stable && belongs_here {
             return None;
         }
         let report = sighting(group, &membership, LoggedSettings::default());
-        // The first branch handles a record that describes an unrelated group with the same id.
-        if !is_member && !same_group(record, &report) {
+        let is_unrelated_record = !is_member && !same_group(record, &report);
+        let has_joined =
+            || self.replicas.has_state(group) && membership.members.contains_key(&self.node);
+        if is_unrelated_record {
             None
         } else if is_purged {
             Some(Need::Purge)
-        } else if self.is_move_target(record)
-            && !(self.replicas.has_state(group) && membership.members.contains_key(&self.node))
-        {
+        } else if self.is_move_target(record) && !has_joined() {
             Some(Need::Join)
         } else if !is_member && !leads && !record.is_pinned {
             let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
-            (!reaches_leader && report.configuration < record.configuration)
-                .then_some(Need::LeaveAfterRemoval)
+            // `configuration` is the log index of a membership.
+            let has_missed_removal = report.configuration < record.configuration;
+            (!reaches_leader && has_missed_removal).then_some(Need::Retire)
         } else {
             let needs_proposal = self.fence_command(record).is_some()
                 || self.member_with_new_address(record, &membership).is_some();
@@ -451,10 +457,8 @@ impl Steward<'_> {
     /// A fence needs no current catalog, because the group refuses an outdated fence. While some node runs an older release,
     /// the command may carry only the name.
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
-        let (logged, wanted) = (
-            self.replicas.logged(GroupId(record.group_id)),
-            self.fence(record),
-        );
+        let logged = self.replicas.logged(GroupId(record.group_id));
+        let wanted = self.fence(record);
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;

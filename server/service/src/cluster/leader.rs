@@ -18,7 +18,7 @@ use multiraft_proto::cluster::{
     SurveyResponse,
 };
 use multiraft_server_cluster::internal::leader::{
-    self, MAX_COMPARE_INTERVAL, Input, Limits, Next, ROUND_PERIOD, View,
+    self, Input, Limits, MAX_COMPARE_INTERVAL, Next, ROUND_PERIOD, View,
 };
 use multiraft_server_cluster::internal::leading::{self, Completion};
 use multiraft_server_cluster::{list, position};

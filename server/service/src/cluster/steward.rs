@@ -13,7 +13,8 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::Sighting;
 use multiraft_server_cluster::internal::follow::CONTACT_LIFETIME;
 use multiraft_server_cluster::internal::steward::{
-    self, Action, JOIN_TIMEOUT, LoggedSettings, Replicas, MAX_STEP_PAUSE, MIN_STEP_PAUSE, Steward, Task,
+    self, Action, JOIN_TIMEOUT, LoggedSettings, MAX_STEP_PAUSE, MIN_STEP_PAUSE, Replicas, Steward,
+    Task,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -158,8 +159,8 @@ impl Agent {
         mut action: Action,
     ) -> Result<(), StdError> {
         let host = &self.node.host;
-        // Only a group's leader may take some actions. The task then returns `ConfirmLeadership` first, and `Task::lead` returns the action
-        // itself once the leadership is confirmed.
+        // Only a group's leader may take some actions. The task then returns `ConfirmLeadership` first, and `Task::lead`
+        // returns the action itself once the leadership is confirmed.
         if matches!(action, Action::ConfirmLeadership) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_TIMEOUT).await?;

@@ -75,14 +75,16 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
         self,
         mut connection: impl Future<Output = ()> + Unpin,
     ) -> impl Future<Output = ()> {
-        let (signal, mut has_yielded) = (Arc::<YieldSignal>::default(), false);
+        let signal = Arc::<YieldSignal>::default();
+        let mut has_yielded = false;
         poll_fn(move |cx| {
             let polled = Pin::new(&mut connection).poll(cx);
             let mut shared = self.0.lock();
             // Delay the write until the other runnable tasks have run.
             if polled.is_pending() && !shared.buffer.is_empty() {
                 signal.writer.register(cx.waker());
-                if !std::mem::replace(&mut has_yielded, true) {
+                if !has_yielded {
+                    has_yielded = true;
                     signal.has_fired.store(false, Ordering::Release);
                     // Tokio wakes a task that has yielded only after the other runnable tasks. Here it wakes the `YieldSignal`.
                     let waker = Waker::from(Arc::clone(&signal));

@@ -505,7 +505,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     shutdown: impl Future<Output = ()>,
 ) {
     let limits = dispatcher.admission.limits;
-    let for_clients = client_builder(limits.concurrent_streams);
+    let builder = client_builder(limits.concurrent_streams);
     let for_tunnels = tunnel_builder();
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
@@ -556,11 +556,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         let revocation = future::OptionFuture::from(revocation.map(Box::pin));
         let monitor =
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
-        let builder = if is_tunnel {
-            &for_tunnels
-        } else {
-            &for_clients
-        };
+        let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
         // The cork combines the connection's small writes into larger ones.
         let (connection, cork) = Corked::pair(connection);

@@ -10,7 +10,7 @@
 //! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try.
 //! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]).
 //! 3. On each member, [`receive`] accepts or declines the call by its [`Fitness`], which says how well its replica can serve.
-//! 4. [`relay`] passes the response back to the client.
+//! 4. [`relay`](mod@relay) passes the response back to the client.
 //!
 //! The *directory* is the optional Raft group that stores the cluster's metadata. A node that has joined it keeps a copy of that
 //! metadata, the *catalog*, and forwards calls for any group of the cluster. Any other node knows only its own replicas' groups.
@@ -22,7 +22,7 @@
 //! - A token or password that arrived over TLS is forwarded over TLS, or not at all.
 //! - A call is forwarded once, so there are no loops.
 //! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
-//! - A slow client cannot stall a shared tunnel ([`relay`]).
+//! - A slow client cannot stall a shared tunnel ([`relay`](mod@relay)).
 //! - Oversized request headers cannot end a shared tunnel ([`offer`]).
 
 mod envelope;

@@ -143,10 +143,8 @@ impl Endpoint {
 
     /// Converts a single response message. A large one is converted piece by piece, as the client reads it.
     fn unary(&self, Received { message, frames }: Received) -> Result<Body, Status> {
-        let (mut writer, frames) = (
-            ResponseWriter::new(self.method.output(), message),
-            Arc::new(frames),
-        );
+        let mut writer = ResponseWriter::new(self.method.output(), message);
+        let frames = Arc::new(frames);
         let mut next_piece = move || {
             let mut piece = String::new();
             writer.write(&mut piece, PIECE_BYTES)?;

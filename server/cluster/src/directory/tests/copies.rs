@@ -1,6 +1,7 @@
 //! Tables of what the records say of copies, nodes and seats.
 
 use multiraft_engine::types::NodeId;
+use multiraft_server_planner::Health;
 
 use super::*;
 use crate::internal::leading::nodes_to_compare;

@@ -13,7 +13,7 @@ use super::*;
 use crate::internal::follow::GroupUpdate;
 use crate::internal::names::{is_stopped, named};
 use crate::internal::recovery::{check_survivor, is_export_kept};
-use crate::internal::steward::{Action, Logged, Replicas, Steward, Task};
+use crate::internal::steward::{Action, LoggedSettings, Replicas, Steward, Task};
 
 const GROUP: GroupId = GroupId(FIRST_GROUP_ID);
 
@@ -43,11 +43,11 @@ impl Replica {
         Membership::new(members.map(member).collect())
     }
 
-    fn steward<'a>(&'a self, directory: &'a Directory, is_current: bool) -> Steward<'a> {
+    fn steward<'a>(&'a self, directory: &'a Directory, is_catalog_current: bool) -> Steward<'a> {
         Steward {
             node: id(1),
             catalog: &directory.catalog,
-            is_current,
+            is_catalog_current,
             replicas: self,
         }
     }
@@ -85,13 +85,13 @@ impl Replica {
     }
 
     /// The action of that leader.
-    fn lead(&self, directory: &Directory, is_current: bool) -> Action {
-        let (steward, status) = (self.steward(directory, is_current), self.status());
+    fn lead(&self, directory: &Directory, is_catalog_current: bool) -> Action {
+        let (steward, status) = (self.steward(directory, is_catalog_current), self.status());
         let Some(mut task) = Task::new(&steward, GROUP) else {
             return Action::Wait;
         };
         match task.next(&steward, Duration::ZERO).unwrap() {
-            Action::Confirm => task.lead(&steward, &status, Duration::ZERO),
+            Action::ConfirmLeadership => task.lead(&steward, &status, Duration::ZERO),
             action => action,
         }
     }
@@ -114,10 +114,10 @@ impl Replicas for Replica {
         self.is_outcast
     }
 
-    fn logged(&self, _: GroupId) -> Logged {
-        Logged {
+    fn logged(&self, _: GroupId) -> LoggedSettings {
+        LoggedSettings {
             name: "t0".to_owned(),
-            ..Logged::default()
+            ..LoggedSettings::default()
         }
     }
 
@@ -129,7 +129,7 @@ impl Replicas for Replica {
         self.is_connected(voter)
     }
 
-    fn copied(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
+    fn snapshot_progress(&self, _: GroupId, _: NodeId) -> Option<(u64, u64)> {
         self.copied
     }
 }
@@ -146,9 +146,19 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
     let cases = [
         (counted, true, true, "Wait Wait Wait Wait Wait"),
         (behind, true, false, "Wait Wait Wait Wait Wait"),
-        (removed, true, true, "Wait Wait SetAside SetAside SetAside"),
+        (
+            removed,
+            true,
+            true,
+            "Wait Wait ExportAndDiscard ExportAndDiscard ExportAndDiscard",
+        ),
         (removed, false, true, "Wait Wait Wait Wait Wait"),
-        (removed, true, false, "Wait Wait SetAside SetAside SetAside"),
+        (
+            removed,
+            true,
+            false,
+            "Wait Wait ExportAndDiscard ExportAndDiscard ExportAndDiscard",
+        ),
         (removed, false, false, "Wait Wait Wait Wait Wait"),
         (recovered, true, false, "Wait Wait Stop Stop Stop"),
         (cast_out, true, false, "Stop Stop Stop Stop Stop"),
@@ -157,7 +167,7 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
             cast_out,
             true,
             true,
-            "SetAside SetAside SetAside SetAside SetAside",
+            "ExportAndDiscard ExportAndDiscard ExportAndDiscard ExportAndDiscard ExportAndDiscard",
         ),
         (deleted, true, false, "Wait Wait Wait Wait Wait"),
         (
@@ -173,14 +183,14 @@ fn a_replica_goes_only_for_a_reason_and_after_its_time() {
             "Discard Discard Discard Discard Discard",
         ),
     ];
-    for (row, (change, is_current, is_outcast, want)) in cases.into_iter().enumerate() {
+    for (row, (change, is_catalog_current, is_outcast, want)) in cases.into_iter().enumerate() {
         let mut directory = cluster(3, 1);
         edit(&mut directory, GROUP.0, change);
         let replica = Replica {
             is_outcast,
             ..Replica::default()
         };
-        let steward = replica.steward(&directory, is_current);
+        let steward = replica.steward(&directory, is_catalog_current);
         let mut task = Task::new(&steward, GROUP);
         let actions = [0, 30, 31, 86_399, 86_400].map(|seconds| {
             let now = Duration::from_secs(seconds);
@@ -200,14 +210,17 @@ fn a_name_is_logged_by_a_fence_or_from_a_current_copy() {
         ..Replica::default()
     };
     for (directory, has_fences) in [(&mut older, false), (&mut newer, true)] {
-        for case @ (name, is_current, want) in [
+        for case @ (name, is_catalog_current, want) in [
             ("t0", false, false),
             ("t0", true, false),
             ("new", false, has_fences),
             ("new", true, true),
         ] {
             edit(directory, GROUP.0, |it| it.name = name.to_owned());
-            let proposes = matches!(replica.lead(directory, is_current), Action::Propose(_));
+            let proposes = matches!(
+                replica.lead(directory, is_catalog_current),
+                Action::Propose(_)
+            );
             assert_eq!(proposes, want, "{has_fences} {case:?}");
         }
     }
@@ -238,7 +251,7 @@ fn the_progress_of_a_move_follows_its_copy() {
             ..Replica::default()
         };
         match replica.lead(&directory, true) {
-            Action::Publish(GroupUpdate::Seen(seen)) => {
+            Action::Report(GroupUpdate::Seen(seen)) => {
                 assert_eq!(seen.percent, want, "{copied:?}");
             }
             action => panic!("{copied:?}: {action:?}"),

@@ -69,7 +69,8 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] beside the call, to end it if the replica stalls.
+    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] beside the call. That ends the call if the
+    /// replica stalls.
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
