@@ -192,7 +192,7 @@ impl Comparisons {
     }
 
     /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
-    pub fn note(&mut self, applied: &AppliedCheck) -> Option<Part> {
+    pub(crate) fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
         let (group, check) = (applied.group, &applied.check);
         let begun_by = match check.begun_by {
             0 => applied.index.0,
@@ -206,7 +206,8 @@ impl Comparisons {
         // A group that was created again under the same id has lower indexes than before.
         if previous.is_none_or(|previous| begun_by != previous.begun_by) {
             // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
-            let repeated = previous.filter(|b| b.differs() && b.part.first == check.first);
+            let repeated = previous
+                .filter(|previous| previous.differs() && previous.part.first == check.first);
             let differs_since = repeated.and_then(|previous| previous.differs_since);
             let new = Comparison::new(begun_by, check, now, differs_since);
             self.groups.insert(group, new);
@@ -226,7 +227,7 @@ impl Comparisons {
     }
 
     /// Records this member's hash for the group's latest comparison.
-    pub fn found(&mut self, group: GroupId, own_hash: u32) {
+    pub(crate) fn set_own_hash(&mut self, group: GroupId, own_hash: u32) {
         if let Some(comparison) = self.groups.get_mut(&group) {
             comparison.own_hash = Some(own_hash);
         }
@@ -239,11 +240,11 @@ impl Comparisons {
         voters: &BTreeSet<u64>,
         alarmed: &BTreeSet<u64>,
     ) -> Decision {
-        let found = self.groups.get(&group);
-        let Some((comparison, own_hash)) =
-            found.and_then(|latest| Some((latest, latest.own_hash?)))
-        else {
-            return Decision::Nothing; // this member has no hash
+        let Some(comparison) = self.groups.get(&group) else {
+            return Decision::Nothing;
+        };
+        let Some(own_hash) = comparison.own_hash else {
+            return Decision::Nothing;
         };
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;

@@ -3,8 +3,12 @@
 //! Each node has one machine. Unless its documentation says otherwise, a method may wait for the store, so async code must call
 //! it from a blocking thread. The entries of a group must arrive in index order, and one call may carry entries of many groups.
 //!
-//! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
-//! in-memory map from keys to revisions, which is loaded on demand.
+//! This file has the machine's shared state, and starts and stops its background threads. Each submodule adds the methods for one
+//! task; `lib.rs` lists them in reading order.
+//!
+//! Each group has a *slot*, which holds its in-memory state and its locks. Entries are applied to that state, and their changes are
+//! *unstored* until a *checkpoint* writes them to the on-disk store. A group's *index* is its in-memory map from keys to
+//! revisions, which is loaded on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZero;
@@ -27,7 +31,7 @@ pub use history::{Changes, CompactedAt};
 #[doc(hidden)]
 pub use index_eviction::IndexPin;
 use jobs::Jobs;
-use leases::PendingExpiry;
+use leases::PendingExpiries;
 pub use leases::{LeaseInfo, LeaseTime};
 use multiraft_engine::space::Account;
 use multiraft_engine::types::{GroupId, Index};
@@ -40,7 +44,7 @@ use names::Names;
 use options::Ports;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-pub use read_only_txn::Consultation;
+pub use read_only_txn::ReadConsistency as Consultation;
 use replace::ReplaceLocks;
 use scans::ScanBudget;
 use scheduler::Scheduler;
@@ -164,7 +168,7 @@ struct Inner {
     /// Verifies the store's files in the background.
     scrubber: Scrubber,
     /// The queue of groups whose entries wait for their index to be loaded.
-    loads: Jobs,
+    load_jobs: Jobs,
     /// The division of the memory limit among indexes, caches and unstored changes.
     budget: Budget,
     /// The memory of the stored history that is cached for watchers.
@@ -173,15 +177,15 @@ struct Inner {
     cached: Arc<CachedBytes>,
     /// The bytes of all groups' changes that wait for a checkpoint.
     unstored_bytes: Arc<AtomicUsize>,
+    /// This node's member id.
     member: u64,
     /// Publishes the applied entries of consistency checks.
     checks: broadcast::Sender<AppliedCheck>,
     /// The groups that applied a check while `checks` had no receiver.
     missed_checks: corruption::MissedChecks,
-    /// The recently proposed lease expiries, by group and lease id.
-    pending_expiries: Mutex<BTreeMap<(GroupId, i64), PendingExpiry>>,
+    pending_expiries: Mutex<PendingExpiries>,
     /// Returns whether a group's leases are paused.
-    are_leases_paused: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
+    lease_pause_filter: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
     /// Copies of the groups' names, for routing.
@@ -240,7 +244,7 @@ impl KvMachine {
             replace_locks: ReplaceLocks::default(),
             scheduler: Scheduler::new(budget.checkpoint_threshold(0)),
             scrubber: Scrubber::default(),
-            loads: Jobs::default(),
+            load_jobs: Jobs::default(),
             budget,
             scan_budget: ScanBudget::new(budget.scans),
             cached: Arc::default(),
@@ -249,7 +253,7 @@ impl KvMachine {
             checks: broadcast::Sender::new(MAX_PENDING_CHECKS),
             missed_checks: corruption::MissedChecks::default(),
             pending_expiries: Mutex::default(),
-            are_leases_paused: OnceLock::new(),
+            lease_pause_filter: OnceLock::new(),
             exceeds_memory: OnceLock::new(),
             names: Names::default(),
             ports: Ports::default(),
@@ -266,10 +270,13 @@ impl KvMachine {
         machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
         machine.spawn("kv-loader", cores.clamp(2, 8), |inner| {
-            inner.loads.run(|id| inner.load_job(id));
+            inner.load_jobs.run(|id| inner.load_job(id));
         })?;
         machine.spawn("kv-flusher", cores.clamp(2, 16), |inner| {
-            inner.scheduler.flushes.run(|id| inner.flush_job(id));
+            inner
+                .scheduler
+                .checkpoint_jobs
+                .run(|id| inner.checkpoint_job(id));
         })?;
         machine.spawn("kv-tidier", (cores / 2).clamp(2, 8), |inner| {
             inner.scheduler.gc_jobs.run(|id| inner.gc_job(id));
@@ -308,7 +315,7 @@ impl KvMachine {
     /// Returns the index of the group's last applied entry, after which a replay starts. It is zero if nothing is applied, or
     /// while a snapshot is being installed.
     pub fn applied(&self, group: GroupId) -> Result<Index, KvError> {
-        if let Some(slot) = self.inner.find(group) {
+        if let Some(slot) = self.inner.find_slot(group) {
             match &*slot.memory.read() {
                 Memory::Damaged => return Err(damaged(group)),
                 memory => {
@@ -327,7 +334,7 @@ impl Drop for KvMachine {
     /// Stops the background threads without a final checkpoint. The next start replays the unstored changes from the Raft log.
     fn drop(&mut self) {
         self.inner.scheduler.close();
-        self.inner.loads.close();
+        self.inner.load_jobs.close();
         // A thread that waits for free disk space must give up, or it could not be joined.
         self.stop_waiting();
         self.inner.scrubber.close();
@@ -340,13 +347,12 @@ impl Drop for KvMachine {
 }
 
 impl Inner {
-    fn find(&self, group: GroupId) -> Option<Arc<Slot>> {
+    fn find_slot(&self, group: GroupId) -> Option<Arc<Slot>> {
         self.slots.read().get(&group).map(Arc::clone)
     }
 
-    /// Returns a group's slot, and creates it if there is none.
-    fn slot(&self, group: GroupId) -> Arc<Slot> {
-        self.find(group).unwrap_or_else(|| {
+    fn find_or_create_slot(&self, group: GroupId) -> Arc<Slot> {
+        self.find_slot(group).unwrap_or_else(|| {
             let new = || Arc::new(Slot::new(self.member, Arc::clone(&self.unstored_bytes)));
             Arc::clone(self.slots.write().entry(group).or_insert_with(new))
         })
@@ -373,8 +379,8 @@ impl Inner {
     }
 
     /// Runs `work` on a group whose index is loaded, to change caches or bookkeeping. Does not wait for a load in progress.
-    fn with_loaded<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
-        let slot = self.find(id)?;
+    fn with_loaded_group<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
+        let slot = self.find_slot(id)?;
         if !slot.is_loaded.load(Ordering::Relaxed) {
             return None;
         }
@@ -383,8 +389,7 @@ impl Inner {
             return None;
         };
         let result = work(group);
-        // Update the copies of the group's state that are read without the lock.
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         Some(result)
     }
 }

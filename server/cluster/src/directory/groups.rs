@@ -4,6 +4,9 @@
 //!
 //! A deleted group keeps its data until it is purged. A rename or deletion takes effect through a fence: an entry in the group's
 //! own log, after which the group refuses its former name or all clients. The record keeps the fence in `pending` until then.
+//!
+//! A restore loads a backup into a new group, the *import*. That group becomes the `successor` of the group that it replaces, and
+//! takes over its *tenant*, which is the identity in its client certificates.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -17,7 +20,7 @@ use multiraft_proto::cluster::{
 use tonic::Status;
 
 use super::fences::Fencing;
-use super::{Directory, check_voters};
+use super::{Directory, voters_or_default};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
 
@@ -25,7 +28,7 @@ use crate::{Change, address, is_directory, is_live, list};
 const MAX_LABEL_BYTES: usize = 4096;
 
 /// Returns the tombstone of a purged group. It keeps the credential revocations, because a restore must not undo them.
-pub(super) fn purged(group: GroupRecord) -> GroupRecord {
+pub(super) fn to_tombstone(group: GroupRecord) -> GroupRecord {
     let generations = group.policy.map(|policy| Policy {
         credential_generation: policy.credential_generation,
         oldest_credential_generation: policy.oldest_credential_generation,
@@ -85,7 +88,11 @@ impl Directory {
     }
 
     /// Validates a record. Its name and port must be free, unless the `old` version already had them.
-    pub(super) fn check(&self, old: Option<&GroupRecord>, new: &GroupRecord) -> Result<(), Status> {
+    pub(super) fn validate_group(
+        &self,
+        old: Option<&GroupRecord>,
+        new: &GroupRecord,
+    ) -> Result<(), Status> {
         let old = old.filter(|old| is_live(old));
         if !new.name.is_empty() && old.is_none_or(|old| old.name != new.name) {
             validate_name(&new.name)?;
@@ -113,19 +120,22 @@ impl Directory {
                 "a port is a number from 1 to 65535",
             ));
         }
-        if let Some(port) = port(new).filter(|new| old.and_then(port) != Some(*new)) {
-            self.check_port(port, new.group_id)?;
+        if let Some(new_port) = port(new)
+            && old.and_then(port) != Some(new_port)
+        {
+            self.check_port(new_port, new.group_id)?;
         }
         if policy.oldest_credential_generation > policy.credential_generation {
             return Err(Status::invalid_argument(
                 "the newest credentials cannot be revoked",
             ));
         }
-        let labels = new
+        let label_bytes: usize = new
             .labels
             .iter()
-            .map(|(key, value)| key.len() + value.len());
-        if labels.sum::<usize>() > MAX_LABEL_BYTES || new.labels.contains_key("") {
+            .map(|(key, value)| key.len() + value.len())
+            .sum();
+        if label_bytes > MAX_LABEL_BYTES || new.labels.contains_key("") {
             return Err(Status::invalid_argument(format!(
                 "each label needs a key, and a group's labels have at most {MAX_LABEL_BYTES} bytes"
             )));
@@ -135,30 +145,39 @@ impl Directory {
 
     /// Fails if a node or another group uses the port. A deleted group uses its port until it has logged its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
-        let groups = self.catalog.ports().get(&port).into_iter().flatten();
-        let awaiting_fence = self.catalog.pending().filter(|other| {
-            other.group_id != group
-                && other
-                    .policy
-                    .is_some_and(|policy| policy.port == u32::from(port))
-        });
-        let groups = groups.chain(awaiting_fence.map(|other| &other.group_id));
-        let groups = groups.map(|group| format!("group {group}"));
-        let uses_port = |text: &String| address(text).is_some_and(|address| address.port == port);
-        let nodes = self.unretired_nodes();
-        let nodes =
-            nodes.filter(|node| uses_port(&node.api_address) || uses_port(&node.raft_address));
-        let mut owners = groups.chain(nodes.map(|node| format!("node {}", node.node_id)));
-        owners.next().map_or(Ok(()), |owner| {
+        let taken_by = |owner: String| {
             Err(Status::already_exists(format!(
                 "{owner} has port {port} already"
             )))
-        })
+        };
+        if let Some(owner) = self
+            .catalog
+            .ports()
+            .get(&port)
+            .and_then(|groups| groups.first())
+        {
+            return taken_by(format!("group {owner}"));
+        }
+        for other in self.catalog.pending() {
+            let has_port = other
+                .policy
+                .is_some_and(|policy| policy.port == u32::from(port));
+            if has_port && other.group_id != group {
+                return taken_by(format!("group {}", other.group_id));
+            }
+        }
+        let uses_port = |text: &str| address(text).is_some_and(|address| address.port == port);
+        for node in self.unretired_nodes() {
+            if uses_port(&node.api_address) || uses_port(&node.raft_address) {
+                return taken_by(format!("node {}", node.node_id));
+            }
+        }
+        Ok(())
     }
 
     /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. A refusal would
     /// leave the operator stuck, because only a live group's port can be changed.
-    pub(super) fn drop_taken_port(&self, group: &mut GroupRecord) -> Option<Status> {
+    pub(super) fn clear_port_if_taken(&self, group: &mut GroupRecord) -> Option<Status> {
         let cause = self.check_port(port(group)?, group.group_id).err()?;
         group.policy.get_or_insert_default().port = 0;
         Some(cause)
@@ -167,7 +186,7 @@ impl Directory {
     /// Creates new groups and places their voters. Fails as a whole if any group cannot be created.
     pub fn create_groups(&mut self, request: &CreateGroupsRequest) -> Result<Change, Status> {
         let mut cluster = self.cluster();
-        let voters = check_voters(request.voters, cluster.default_voters)?;
+        let voters = voters_or_default(request.voters, cluster.default_voters)?;
         let policy = merged_policy(None, request.policy);
         if request.names.is_empty() || (policy.port != 0 && request.names.len() > 1) {
             return Err(Status::invalid_argument(
@@ -198,13 +217,15 @@ impl Directory {
                 policy: Some(policy),
                 ..GroupRecord::default()
             };
-            self.check(None, &group)?;
+            self.validate_group(None, &group)?;
             change.groups.push(group);
         }
         let placed = (change.groups.iter_mut())
             .try_for_each(|group| self.place_voters(group, request.zones));
         if let Err(status) = placed {
-            (change.groups.iter()).for_each(|group| self.planner.remove_group(group.group_id));
+            for group in &change.groups {
+                self.planner.remove_group(group.group_id);
+            }
             return Err(status);
         }
         change
@@ -218,11 +239,15 @@ impl Directory {
     /// Returns the id of the existing group with this name if its settings match the request. This makes creation idempotent.
     fn existing_group_id(&self, name: &str, request: &CreateGroupsRequest) -> Result<u32, Status> {
         let group = self.catalog.find(name)?;
-        let mut labels = request.labels.iter();
         // A request for 0 voters accepts any number.
-        let is_same = [0, group.voters].contains(&request.voters)
-            && merged_policy(group.policy, request.policy) == merged_policy(group.policy, None)
-            && labels.all(|(key, value)| group.labels.get(key) == Some(value));
+        let has_same_voters = request.voters == 0 || request.voters == group.voters;
+        let has_same_policy =
+            merged_policy(group.policy, request.policy) == merged_policy(group.policy, None);
+        let has_labels = request
+            .labels
+            .iter()
+            .all(|(key, value)| group.labels.get(key) == Some(value));
+        let is_same = has_same_voters && has_same_policy && has_labels;
         is_same.then_some(group.group_id).ok_or_else(|| {
             Status::already_exists(format!(
                 "the name {name} is taken by group {}, which has other settings: choose another name, or change that group \
@@ -294,20 +319,19 @@ impl Directory {
         new.labels.retain(|_, value| !value.is_empty());
         // Authorities are the CAs of the group's client certificates.
         self.update_authorities(&mut new, request.authority.as_ref())?;
+        self.update_pinning(&mut new, request)?;
         self.update_placement(&mut new, request)?;
-        self.check(Some(old), &new)?;
+        self.validate_group(Some(old), &new)?;
         if request.name.is_none() {
             return Ok(Change::of_group(old, new));
         }
-        // The successor is the imported group that is replacing this one in a restore.
         if old.successor != 0 {
             return Err(Status::failed_precondition(format!(
                 "group {} is being replaced: rename it afterwards",
                 label(old)
             )));
         }
-        // `fenced` adds the pending fence for the rename. A forced change does not wait until the group has logged it.
-        self.fenced(old, new, Fencing::of(request.is_forced))
+        self.change_with_fence(old, new, Fencing::from_force_flag(request.is_forced))
     }
 
     /// Returns the number of voters that the group has when the planner manages it. A pinned (manually placed) group with one
@@ -329,12 +353,12 @@ impl Directory {
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let normal_voters = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(normal_voters);
-        (group.voters, group.former_voters) = (voters, if voters < former { former } else { 0 });
+        group.voters = voters;
+        group.former_voters = if voters < former { former } else { 0 };
     }
 
-    /// Applies the parts of a request that pin or unpin the group, change its number of voters, or choose their nodes (its
-    /// `destination`).
-    fn update_placement(
+    /// Applies the part of a request that pins or unpins the group.
+    fn update_pinning(
         &self,
         group: &mut GroupRecord,
         request: &UpdateGroupRequest,
@@ -347,7 +371,9 @@ impl Directory {
         }
         match request.is_pinned {
             Some(true) => {
-                (group.is_pinned, group.r#move, group.destination) = (true, None, Vec::new());
+                group.is_pinned = true;
+                group.r#move = None;
+                group.destination.clear();
             }
             Some(false) if group.is_pinned && !group.other_members.is_empty() => {
                 return refuse(format!(
@@ -369,9 +395,20 @@ impl Directory {
                 group.voters = group.voters.max(former);
             }
         }
+        Ok(())
+    }
+
+    /// Applies the parts of a request that change the group's number of voters, or choose their nodes (its `destination`).
+    fn update_placement(
+        &self,
+        group: &mut GroupRecord,
+        request: &UpdateGroupRequest,
+    ) -> Result<(), Status> {
         if request.voters == 0 && request.destination.is_empty() {
             return Ok(());
         }
+        let name = label(group);
+        let refuse = |why: String| Err(Status::failed_precondition(why));
         if group.is_pinned {
             return refuse(format!(
                 "group {name} is pinned: hand it to the planner first with `multiraft group manage {name}`"
@@ -379,10 +416,12 @@ impl Directory {
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
-        // `check_voters` validates a count, and returns its second argument for a count of 0. The destination's length thus wins.
-        let voters = check_voters(destination_count, check_voters(request.voters, 0)?)?;
-        if destination.len() != request.destination.len() || ![0, voters].contains(&request.voters)
-        {
+        // A request gives the number of voters, their nodes, or both. 0 means that no number is given.
+        let requested_voters = voters_or_default(request.voters, 0)?;
+        let voters = voters_or_default(destination_count, requested_voters)?;
+        let has_duplicates = destination.len() != request.destination.len();
+        let counts_differ = requested_voters != 0 && requested_voters != voters;
+        if has_duplicates || counts_differ {
             return Err(Status::invalid_argument(
                 "name one different node for each voter",
             ));
@@ -393,11 +432,12 @@ impl Directory {
                 self.active_nodes().count()
             ));
         }
-        let is_remaining_voter = |id: u32| group.nodes.contains(&id) && self.planner.is_staying(id);
-        let mut new = destination.iter().filter(|id| !is_remaining_voter(**id));
-        if let Some(node) = new.find(|id| {
-            !self.planner.is_staying(**id) || self.active_nodes().all(|it| it.node_id != **id)
-        }) {
+        // A node stays unless it is dead, leaving or retired. A node in maintenance may keep its voter, but gets no new one.
+        let can_have_voter = |id: u32| {
+            let is_active = self.active_nodes().any(|node| node.node_id == id);
+            self.planner.is_staying(id) && (is_active || group.nodes.contains(&id))
+        };
+        if let Some(node) = destination.iter().find(|id| !can_have_voter(**id)) {
             return refuse(format!(
                 "node {node} is dead, or no active node of the cluster: `multiraft node list` shows its nodes"
             ));
@@ -413,23 +453,23 @@ impl Directory {
         name: &str,
         predicate: fn(&GroupRecord) -> bool,
     ) -> Option<&GroupRecord> {
-        let deleted =
+        let candidates =
             (self.catalog.groups()).filter(|group| group.name == name && predicate(group));
-        deleted.max_by_key(|group| (group.purge_at_millis, group.group_id))
+        candidates.max_by_key(|group| (group.purge_at_millis, group.group_id))
     }
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         let old = self.find_tenant_group(&request.group).or_else(|status| {
             let is_name_free = self.catalog.named(&request.group).is_empty();
-            let deleted = self.last_deleted(&request.group, |group| !is_live(group));
-            deleted
+            let last_deleted = self.last_deleted(&request.group, |group| !is_live(group));
+            last_deleted
                 .filter(|_| is_name_free && !request.group.is_empty())
                 .ok_or(status)
         })?;
         let mut new = old.clone();
         if is_live(old) {
-            new = self.deleted(old);
+            new = self.marked_as_deleted(old);
             new.successor = 0;
         }
         if request.is_immediate || old.state() == State::Creating {
@@ -437,15 +477,19 @@ impl Directory {
         }
         // An import that has not started needs no fence, because it has neither a log nor a tenant.
         let is_unstarted = old.state() == State::Creating && old.predecessor != 0;
-        self.fenced(old, new, Fencing::of(request.is_forced || is_unstarted))
+        self.change_with_fence(
+            old,
+            new,
+            Fencing::from_force_flag(request.is_forced || is_unstarted),
+        )
     }
 
     /// Reactivates a deleted group that has not been purged yet.
     pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
-        let deleted = self.last_deleted(&request.group, |group| {
+        let last_deleted = self.last_deleted(&request.group, |group| {
             group.state() == State::Deleted && group.successor == 0
         });
-        let old = match deleted.filter(|_| !request.group.is_empty()) {
+        let old = match last_deleted.filter(|_| !request.group.is_empty()) {
             Some(group) => group,
             None => self.find_tenant_group(&request.group)?,
         };
@@ -463,17 +507,17 @@ impl Directory {
         }
         let mut new = old.clone();
         if old.state() == State::Deleted {
-            new.pending
-                .iter_mut()
-                .for_each(|pending| pending.purges = false);
+            if let Some(pending) = &mut new.pending {
+                pending.purges = false;
+            }
             new.set_state(State::Active);
             (new.purge_at_millis, new.purge_in_millis) = (0, 0);
             if !request.name.is_empty() {
                 new.name.clone_from(&request.name);
             }
-            self.drop_taken_port(&mut new);
+            self.clear_port_if_taken(&mut new);
         }
-        self.check(Some(old), &new)?;
-        self.fenced(old, new, Fencing::Logged)
+        self.validate_group(Some(old), &new)?;
+        self.change_with_fence(old, new, Fencing::Logged)
     }
 }

@@ -34,7 +34,7 @@ pub fn divergent_histories_error() -> Status {
 ///
 /// The copy is ahead of the log after a recovery, or after the log was rolled back. Such a node must not lead, because it would
 /// give out ids and revisions a second time.
-pub(super) fn check_log(
+pub(super) fn check_log_is_current(
     group: GroupId,
     log: &ClusterRecord,
     copy: &ClusterRecord,
@@ -66,7 +66,7 @@ pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
         .filter(is_retired)
         .filter(has_unused_address);
     let nodes = directory
-        .unheard()
+        .nodes_not_up()
         .chain(retired)
         .filter_map(|node| NodeId::new(node.node_id));
     nodes.filter(|node| *node != leader).collect()

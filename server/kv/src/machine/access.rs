@@ -1,15 +1,18 @@
 //! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 //!
-//! Each group has a *slot*, which holds its in-memory state and its locks. The group's *index* (its map of keys) is loaded on
-//! demand, and `read_without_index` avoids loading it. A method whose name ends in `_now` never blocks.
+//! The service calls these methods before it serves or proposes a request. They find the group, and evaluate its auth rules
+//! (`auth.rs`). Most of them do not load the group's *index* (its in-memory map of keys), so they leave an idle group unloaded.
+//!
+//! A group's *slot* holds its in-memory state and its locks. A method whose name ends in `_now` never blocks. The parameter `needed`
+//! is the Raft log index that the group must have applied.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::ResponseHeader;
 
+use super::load::KeyIndex;
 use super::reads::check_applied;
 use super::{KvMachine, Memory};
 use crate::auth::{Auth, AuthRefusal, Caller, Credentials, Guard, Need, TOKEN_LIFE, password};
@@ -29,22 +32,18 @@ impl KvMachine {
     /// Works like [`Self::caller`], but never blocks. Returns `None` if the group's state is not available at once. Also returns
     /// `None` if the credentials are rejected, because newer auth rules may accept them.
     pub fn caller_now(&self, group: GroupId, credentials: &Credentials) -> Option<Caller> {
-        if self.is_open(group) {
+        if self.is_auth_disabled(group) {
             return Some(Caller::default());
         }
-        let slot = self.inner.slots.read().get(&group).map(Arc::clone)?;
-        slot.memory
-            .try_read()?
-            .up_to_date_group()?
-            .auth
-            .caller(credentials)
-            .ok()
+        let slot = self.inner.find_slot(group)?;
+        let memory = slot.memory.try_read()?;
+        memory.up_to_date_group()?.auth.caller(credentials).ok()
     }
 
     /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: while an entry is
     /// being applied, only the token's signature is checked.
-    pub fn seems_known(&self, group: GroupId, credentials: &Credentials) -> bool {
-        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+    pub(crate) fn seems_authenticated(&self, group: GroupId, credentials: &Credentials) -> bool {
+        let Some(slot) = self.inner.find_slot(group) else {
             return false;
         };
         match credentials {
@@ -66,8 +65,8 @@ impl KvMachine {
         }
     }
 
-    /// Whether a group is open to everyone: its authentication is known to be disabled. Never waits.
-    pub fn is_open(&self, group: GroupId) -> bool {
+    /// Whether a group's authentication is known to be disabled. Never waits.
+    pub(crate) fn is_auth_disabled(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
         slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
@@ -81,8 +80,12 @@ impl KvMachine {
         need: &Need,
     ) -> Result<(), KvError> {
         // The permission for a lease depends on the keys that are attached to it, so those checks need the index.
-        let needs_keys = matches!(need, Need::Lease(_) | Need::Leases);
-        let checked = self.inner.read_group(group, needs_keys, |group| {
+        let key_index = if matches!(need, Need::Lease(_) | Need::Leases) {
+            KeyIndex::Needed
+        } else {
+            KeyIndex::NotNeeded
+        };
+        let checked = self.inner.read_group(group, key_index, |group| {
             check_with_guard(group, credentials, |guard| guard.check_need(need))
         });
         Ok(checked?.map_err(Refusal::from)?)
@@ -121,7 +124,7 @@ impl KvMachine {
 
     /// Whether [`Self::check_request`] would succeed. Never blocks, and returns false if the group's state is unavailable.
     pub fn allows_now(&self, group: GroupId, credentials: &Credentials, request: &Request) -> bool {
-        let Some(slot) = self.inner.slots.read().get(&group).map(Arc::clone) else {
+        let Some(slot) = self.inner.find_slot(group) else {
             return false;
         };
         let allows = |group: &Group| {
@@ -168,19 +171,19 @@ impl KvMachine {
         Ok(issued?.map_err(Refusal::from)?)
     }
 
-    /// Runs the query `ask` on a group's auth rules, and returns a response header with its result. The group must have applied
+    /// Runs `query` on a group's auth rules, and returns a response header with its result. The group must have applied
     /// the entry `needed`.
-    pub fn ask_auth<T>(
+    pub(crate) fn query_auth<T>(
         &self,
         group: GroupId,
         needed: Index,
         credentials: &Credentials,
-        ask: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
+        query: impl FnOnce(&Auth, &Caller) -> Result<T, AuthRefusal>,
     ) -> Result<(ResponseHeader, T), KvError> {
         self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
             let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
-            let value = ask(&group.auth, &caller).map_err(Refusal::from)?;
+            let value = query(&group.auth, &caller).map_err(Refusal::from)?;
             Ok((group.header(), value))
         })?
     }

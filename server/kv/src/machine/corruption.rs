@@ -3,6 +3,8 @@
 //! The members of a group compare their states through log entries, called *checks* (see `compare.rs`). One check begins a
 //! comparison, and in later checks each member reports a hash of its state at that entry. In a comparison of *digests* (the
 //! checksums over all rows of a group), that hash is called the member's *fingerprint*.
+//!
+//! The methods that never wait read flags in the group's *slot*, which keeps copies of the group's state outside its lock.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -55,7 +57,13 @@ impl KvMachine {
     /// are skipped: a group that was not used since the node started has not changed either.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
-        let describe = |group: &Group| (group.id, group.state.revision, !group.corrupt.is_empty());
+        let describe = |group: &Group| {
+            (
+                group.id,
+                group.state.revision,
+                !group.corrupt_members.is_empty(),
+            )
+        };
         loaded
             .filter_map(|group| self.inner.read_without_index(*group, describe).ok())
             .collect()
@@ -64,10 +72,9 @@ impl KvMachine {
     /// Returns the groups that were opened, restored or changed since their last comparison of digests, or in which a member has
     /// the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
-        // A slot holds one group's in-memory state and its locks.
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
-            slot.is_uncompared.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
+            slot.needs_comparison.load(Ordering::Relaxed) || slot.has_alarm.load(Ordering::Relaxed)
         });
         to_compare.map(|(id, _)| *id).collect()
     }
@@ -83,7 +90,7 @@ impl KvMachine {
     /// Returns the members that have the CORRUPT alarm.
     pub fn corrupt_members(&self, group: GroupId) -> Result<BTreeSet<u64>, KvError> {
         self.inner
-            .read_without_index(group, |group| group.corrupt.clone())
+            .read_without_index(group, |group| group.corrupt_members.clone())
     }
 
     /// Whether any member has the CORRUPT alarm. Never waits.
@@ -104,7 +111,7 @@ impl KvMachine {
 impl Inner {
     /// Refuses a read of a group in which this member has the CORRUPT alarm.
     pub(super) fn check_not_corrupt(&self, group: &Group) -> Result<(), KvError> {
-        if group.corrupt.contains(&self.member) {
+        if group.corrupt_members.contains(&self.member) {
             return Err(Refusal::Corrupt.into());
         }
         Ok(())
@@ -126,7 +133,7 @@ impl Inner {
 
 impl Writer<'_> {
     /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute it at this entry.
-    pub(super) fn fingerprinted(&mut self, mut check: HistoryCheck) -> HistoryCheck {
+    pub(super) fn with_fingerprint(&mut self, mut check: HistoryCheck) -> HistoryCheck {
         if begins_with_digests(&check) {
             check.hash = self.group.fingerprint();
             self.group.mark_compared();
@@ -136,7 +143,8 @@ impl Writer<'_> {
 
     /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
-        let (member_id, corrupt) = (request.member_id, &mut self.group.corrupt);
+        let member_id = request.member_id;
+        let corrupt = &mut self.group.corrupt_members;
         let is_changed = match AlarmAction::try_from(request.action) {
             _ if request.alarm != AlarmType::Corrupt as i32 => false,
             Ok(AlarmAction::Activate) => corrupt.insert(member_id),

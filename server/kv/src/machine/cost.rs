@@ -7,7 +7,6 @@
 //! The unit of work is a visit of one key (`Work::looks`). A request's *reach* is the keys, leases and users that it touches.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -46,15 +45,17 @@ const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 const KEY_COPIES: u64 = 3;
 /// The maximum number of steps of a non-blocking count.
 const MAX_NONBLOCKING_STEPS: usize = 6;
+/// A read at this revision sees the newest state.
+const NEWEST_REVISION: i64 = i64::MAX;
 
 /// The parts of a request whose cost depends on its group's state: key ranges, leases, and changes of users or roles.
 #[derive(Debug, Clone, Default)]
 pub struct Reach {
     ranges: Vec<Range>,
     /// The keys that the request attaches to leases, each with its lease id.
-    attached: Vec<(i64, Bytes)>,
+    lease_attachments: Vec<(i64, Bytes)>,
     /// The id of the lease that the request revokes.
-    revoked: Option<i64>,
+    revoked_lease: Option<i64>,
     auth_change: Option<Change>,
 }
 
@@ -63,7 +64,7 @@ pub struct Reach {
 struct Range {
     key: Bytes,
     end: Bytes,
-    /// The revision that is read. `i64::MAX` means the newest one.
+    /// The revision that is read, or [`NEWEST_REVISION`].
     at: i64,
     usage: KeyUse,
 }
@@ -74,8 +75,12 @@ enum KeyUse {
     /// The keys are read from the index, and up to this many values are returned. Responses have their own size limit.
     Return(u64),
     /// The response returns the last `limit` keys. The count visits keys in ascending order, so it does not know which are the
-    /// last. It estimates `limit` times the `largest` value size so far, but at most `all`, the total size so far.
-    ReturnLast { limit: u64, largest: u64, all: u64 },
+    /// last. It estimates `limit` times the `largest` value size so far, but at most `total`, the total size so far.
+    ReturnLast {
+        limit: u64,
+        largest: u64,
+        total: u64,
+    },
     /// All values are fetched, whether or not they are returned. Each costs this many key visits.
     Fetch(u64),
     /// The keys are deleted, and up to this many of their values are returned.
@@ -95,7 +100,7 @@ impl KvMachine {
             Request::Txn(txn) => reach.add_txn(txn),
             Request::Put(put) => reach.add_put(put),
             Request::DeleteRange(delete) => reach.add_deletion(delete),
-            Request::LeaseRevoke(revoke) => reach.revoked = Some(revoke.id),
+            Request::LeaseRevoke(revoke) => reach.revoked_lease = Some(revoke.id),
             Request::Auth(auth) => reach.auth_change.clone_from(&auth.change),
             Request::Compact(_)
             | Request::AutoCompact(_)
@@ -109,9 +114,9 @@ impl KvMachine {
         self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log (see `consult`). Only key visits
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only key visits
     /// count, because fetching its values blocks no other request, and its thread time is charged separately.
-    pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
+    pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
         reach.ranges.retain(|range| !range.end.is_empty());
@@ -127,17 +132,17 @@ impl KvMachine {
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
         // In a small group, only long keys can fill a lease, so short keys need no check.
-        if !reach.attached.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
+        if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
-            reach.attached.retain(|(_, key)| is_long(key));
+            reach.lease_attachments.retain(|(_, key)| is_long(key));
         }
         let is_more_than_a_get =
             |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch(_));
         let needs_counting = reach.ranges.len() > MAX_UNCOUNTED_READS
             || reach.ranges.iter().any(is_more_than_a_get)
-            || !reach.attached.is_empty()
-            || reach.revoked.is_some()
-            || reach.multiplies();
+            || !reach.lease_attachments.is_empty()
+            || reach.revoked_lease.is_some()
+            || reach.amplifies_writes();
         needs_counting.then_some(reach)
     }
 
@@ -159,8 +164,10 @@ impl KvMachine {
     /// Works like [`Self::work`], but never blocks: returns `None` if it would have to wait, or would take long.
     pub fn work_now(&self, id: GroupId, reach: &Reach) -> Option<Result<Work, KvError>> {
         // A change of users or roles visits all users in one step, which may take long.
-        reach.auth_change.is_none().then_some(())?;
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone)?;
+        if reach.auth_change.is_some() {
+            return None;
+        }
+        let slot = self.inner.find_slot(id)?;
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
             return None;
         };
@@ -177,14 +184,14 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries ("multiplies" them). The amount then depends on the requests that
+    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that
     /// are applied before it.
-    pub fn multiplies(&self) -> bool {
+    pub(crate) fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
 
     fn add(&mut self, key: &Bytes, end: &Bytes, usage: KeyUse) {
-        self.add_at(key, end, i64::MAX, usage);
+        self.add_at(key, end, NEWEST_REVISION, usage);
     }
 
     fn add_at(&mut self, key: &Bytes, end: &Bytes, at: i64, usage: KeyUse) {
@@ -204,7 +211,7 @@ impl Reach {
             self.add(&put.key, &Bytes::new(), KeyUse::Return(1));
         }
         if put.lease != 0 {
-            self.attached.push((put.lease, put.key.clone()));
+            self.lease_attachments.push((put.lease, put.key.clone()));
         }
     }
 
@@ -224,13 +231,17 @@ impl Reach {
             Ok(limit @ 1..) if descends(range) => KeyUse::ReturnLast {
                 limit,
                 largest: 0,
-                all: 0,
+                total: 0,
             },
             Ok(limit @ 1..) => KeyUse::Return(limit),
             Ok(0) | Err(_) => KeyUse::Return(u64::MAX),
         };
-        let at = Some(range.revision).filter(|at| *at > 0);
-        self.add_at(&range.key, &range.range_end, at.unwrap_or(i64::MAX), usage);
+        let at = if range.revision > 0 {
+            range.revision
+        } else {
+            NEWEST_REVISION
+        };
+        self.add_at(&range.key, &range.range_end, at, usage);
     }
 
     /// Adds a transaction's comparisons, both its branches, and all nested transactions.
@@ -267,7 +278,7 @@ impl Reach {
 
     /// Counts the work in steps, and releases the group's lock between them. Fails as soon as a limit is exceeded.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
-        let mut initial_count = Ok(Count::default());
+        let mut initial_count = Ok(WorkCounter::default());
         with_group(&mut |group| initial_count = self.count_leases_and_auth(group))?;
         let mut count = initial_count?;
         for range in &self.ranges {
@@ -275,7 +286,9 @@ impl Reach {
             let (mut usage, mut next) = (range.usage, None::<Box<[u8]>>);
             loop {
                 let start = next.take();
-                let remaining_span = start.as_deref().map_or(span, |start| span.rest(start));
+                let remaining_span = start
+                    .as_deref()
+                    .map_or(span, |start| span.starting_at(start));
                 with_group(&mut |group| {
                     next = count.step(group, remaining_span, range.at, &mut usage);
                 })?;
@@ -289,8 +302,8 @@ impl Reach {
     }
 
     /// Counts the work on leases and auth rules, and refuses to attach a key to a full lease.
-    fn count_leases_and_auth(&self, group: &Group) -> Result<Count, Refusal> {
-        for (id, key) in &self.attached {
+    fn count_leases_and_auth(&self, group: &Group) -> Result<WorkCounter, Refusal> {
+        for (id, key) in &self.lease_attachments {
             // An expiry deletes all keys of a lease at once and cannot be refused, so the limit is enforced here.
             let is_full = |lease: &Lease| {
                 lease.keys.len() as u64 >= MAX_DELETED_KEYS
@@ -303,13 +316,13 @@ impl Reach {
             }
         }
         let mut work = Work::default();
-        if let Some(lease) = self.revoked.and_then(|id| group.leases.get(id)) {
+        if let Some(lease) = self.revoked_lease.and_then(|id| group.leases.get(id)) {
             (work.deleted, work.deleted_bytes) = (lease.keys.len() as u64, lease.key_bytes);
         }
         if let Some(change) = &self.auth_change {
             work = group.auth.work_of(change)?;
         }
-        Ok(Count {
+        Ok(WorkCounter {
             work,
             fetched_bytes: 0,
             max_visits: MAX_TXN_KEYS.max(group.keys.count()),
@@ -319,7 +332,7 @@ impl Reach {
 
 /// The running totals of one request.
 #[derive(Default)]
-struct Count {
+struct WorkCounter {
     work: Work,
     /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
@@ -327,7 +340,7 @@ struct Count {
     max_visits: u64,
 }
 
-impl Count {
+impl WorkCounter {
     /// Counts the first keys of a span, and returns the next key. Updates `usage` for the remainder of the span.
     fn step(
         &mut self,
@@ -355,12 +368,12 @@ impl Count {
                 KeyUse::ReturnLast {
                     limit,
                     largest,
-                    all,
+                    total,
                 } => {
                     // Replace the previous estimate with one that includes this key.
-                    work.read_bytes -= limit.saturating_mul(*largest).min(*all);
-                    (*largest, *all) = (bytes.max(*largest), *all + bytes);
-                    work.read_bytes += limit.saturating_mul(*largest).min(*all);
+                    work.read_bytes -= limit.saturating_mul(*largest).min(*total);
+                    (*largest, *total) = (bytes.max(*largest), *total + bytes);
+                    work.read_bytes += limit.saturating_mul(*largest).min(*total);
                 }
                 KeyUse::Fetch(visits_per_value) => {
                     work.looks += *visits_per_value;
@@ -376,12 +389,15 @@ impl Count {
     /// Refuses the request if the totals so far exceed a limit.
     fn check(&self, budget: Budget) -> Result<(), Refusal> {
         let (deleted, key_bytes) = (self.work.deleted, self.work.deleted_bytes);
-        if self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64 {
-            Err(Refusal::TooManyOps)
-        } else if deleted > budget.deleted_keys
+        let deletion_memory = deleted * DELETED_KEY_BYTES + key_bytes * KEY_COPIES;
+        let reads_too_much =
+            self.work.looks > self.max_visits || self.fetched_bytes > MAX_RESPONSE_BYTES as u64;
+        let deletes_too_much = deleted > budget.deleted_keys
             || key_bytes > budget.deleted_keys * SHORT_KEY_BYTES
-            || deleted * DELETED_KEY_BYTES + key_bytes * KEY_COPIES > budget.deletion_bytes
-        {
+            || deletion_memory > budget.deletion_bytes;
+        if reads_too_much {
+            Err(Refusal::TooManyOps)
+        } else if deletes_too_much {
             Err(Refusal::TooManyKeys)
         } else if self.work.copied_bytes > MAX_COPIED_BYTES {
             Err(Refusal::TooLarge)

@@ -64,7 +64,7 @@ struct HistoryView {
     /// The first revision that comes from `unstored` instead of the view.
     end: Revision,
     /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
-    instance: u64,
+    instance_id: u64,
 }
 
 impl KvMachine {
@@ -77,22 +77,22 @@ impl KvMachine {
             let (state, header) = self
                 .inner
                 .read_with_index(id, |group| (group.state, group.header()))?;
-            let at = match revision {
+            let last = match revision {
                 i64::MIN..=0 => state.revision,
-                at if at > state.revision => return Err(Refusal::FutureRevision.into()),
-                at if at < state.compacted => return Err(Refusal::Compacted.into()),
-                at => at,
+                _ if revision > state.revision => return Err(Refusal::FutureRevision.into()),
+                _ if revision < state.compacted => return Err(Refusal::Compacted.into()),
+                _ => revision,
             };
-            let all = Part {
+            let whole_history = Part {
                 first: 0,
-                last: at,
+                last,
                 compacted: state.compacted,
             };
             // If the group was compacted or replaced meanwhile, the loop starts again.
-            if let Some(hash) = self.hash_of(id, all)? {
+            if let Some(hash) = self.hash_of(id, whole_history)? {
                 return Ok(Hash {
                     hash,
-                    revision: at,
+                    revision: last,
                     compacted: state.compacted,
                     header,
                 });
@@ -158,12 +158,12 @@ impl KvMachine {
             let last = newest.revision.main;
             bytes = batch
                 .iter()
-                .fold(bytes, |sum, c| sum.saturating_add(c.bytes()));
-            if !self.hash_visible_changes(id, part, history.instance, &batch, &mut hasher)? {
+                .fold(bytes, |sum, change| sum.saturating_add(change.bytes()));
+            if !self.hash_visible_changes(id, part, history.instance_id, &batch, &mut hasher)? {
                 return Ok(None);
             }
             let continues_revision = |next: &Result<Arc<Change>, _>| {
-                (next.as_ref()).is_ok_and(|next| next.revision.main == last)
+                next.as_ref().is_ok_and(|next| next.revision.main == last)
             };
             if bytes >= max_bytes && !changes.peek().is_some_and(continues_revision) {
                 return Ok(Some((hasher.finalize(), last)));
@@ -181,12 +181,14 @@ impl KvMachine {
             }
             Ok(Some(HistoryView {
                 view: self.inner.store.view(id)?,
-                unstored: (group.recent.unstored())
+                unstored: group
+                    .recent
+                    .unstored()
                     .filter(|change| change.revision.main >= part.first)
                     .cloned()
                     .collect(),
                 end: group.first_unstored(),
-                instance: group.instance,
+                instance_id: group.instance_id,
             }))
         })?
     }
@@ -196,12 +198,13 @@ impl KvMachine {
         &self,
         id: GroupId,
         part: Part,
-        instance: u64,
+        instance_id: u64,
         changes: &[Arc<Change>],
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
         let visible = self.inner.read_with_index(id, |group| {
-            let is_same = group.instance == instance && group.state.compacted == part.compacted;
+            let is_same =
+                group.instance_id == instance_id && group.state.compacted == part.compacted;
             is_same.then(|| {
                 let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);

@@ -1,14 +1,16 @@
-//! Loads a group's index of keys on demand, and unloads it when the group is idle.
+//! Loads a group's *index*, its in-memory map from keys to revisions, on demand, and unloads it when the group is idle. A node can
+//! thus hold more groups than fit into its memory.
+//!
+//! A reader that needs the index builds it from the store, and waits. The thread that applies entries (the *apply stage*) must not
+//! wait for a large index, because all groups that share the thread would wait too. It *defers* the group's entries instead:
 //!
 //! ```text
 //! entries ─▶ need no keys: applied without the index
-//!        ├─▶ few changes: loaded at once ─────────────────────────────────────▶ loaded ─▶ applied
-//!        └─▶ many: deferred, while a loader or a reader builds the index ──────────┘
+//!        ├─▶ small group: loaded at once ─────────────────────────────────────────────▶ loaded ─▶ applied
+//!        └─▶ large group: deferred, while a loader thread or a reader builds the index ───┘
 //! ```
 //!
-//! The thread that applies entries (the *apply stage*) does not wait for a large index, because all groups that share the thread
-//! would wait too. It *defers* the group's entries instead. They are applied as soon as the index is built, and readers wait for
-//! that.
+//! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
 //! The engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true applied
 //! index, so a restart replays them. Only their responses are lost. A request therefore waits for its group to load before it is
@@ -36,6 +38,13 @@ pub(super) const MAX_INLINE_LOAD_ROWS: u64 = 2_000;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 /// The time between two attempts to load a group while the store fails.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
+
+/// Whether a read needs the group's index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyIndex {
+    Needed,
+    NotNeeded,
+}
 
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
@@ -65,6 +74,26 @@ impl Deferred {
 
     fn is_empty(&self) -> bool {
         self.entries.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
+    /// are dropped, and the engine replaces the group's state.
+    fn on_load_failed(&mut self, error: &KvError) {
+        let has_deferred_entries = !self.is_empty();
+        let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
+        if has_deferred_entries && is_node_failure {
+            return;
+        }
+        self.entries = None;
+        self.bytes = 0;
+        if has_deferred_entries {
+            self.error = Some(GroupError::Damaged(error.to_string()));
+        }
+    }
+
+    /// Returns the error that has halted the group, if any.
+    pub(super) fn error(&self) -> Option<GroupError> {
+        self.error.clone()
     }
 }
 
@@ -99,7 +128,7 @@ impl Inner {
         id: GroupId,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.read_group(id, true, read)
+        self.read_group(id, KeyIndex::Needed, read)
     }
 
     /// Works like [`Self::read_with_index`], for a caller that needs no keys, not even those of leases. An idle group stays
@@ -109,31 +138,31 @@ impl Inner {
         id: GroupId,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        self.read_group(id, false, read)
+        self.read_group(id, KeyIndex::NotNeeded, read)
     }
 
-    /// Runs `read` on a group under its read lock. Loads the index first if `needs_keys` is set, or if deferred entries wait.
+    /// Runs `read` on a group under its read lock. Loads the index first if it is needed, or if deferred entries wait.
     pub(super) fn read_group<T>(
         &self,
         id: GroupId,
-        needs_keys: bool,
+        key_index: KeyIndex,
         read: impl FnOnce(&Group) -> T,
     ) -> Result<T, KvError> {
-        let Some(slot) = self.find(id) else {
+        let needs_index = key_index == KeyIndex::Needed;
+        let Some(slot) = self.find_slot(id) else {
             return Ok(read(&Group::empty(id, &self.cached)));
         };
         let mut pin = None;
         loop {
-            if needs_keys {
-                // Marks the index as used, which keeps it in memory for a while.
-                slot.touch();
+            if needs_index {
+                slot.mark_index_used();
             }
             match &*slot.memory.read() {
                 Memory::Loaded(group) => return Ok(read(group)),
-                Memory::Idle(group) if !needs_keys => return Ok(read(group)),
+                Memory::Idle(group) if !needs_index => return Ok(read(group)),
                 Memory::Discarded => return Err(KvError::BeingRestored(id)),
                 Memory::Damaged => return Err(damaged(id)),
-                Memory::Unknown | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
+                Memory::Absent | Memory::Idle(_) | Memory::Loading(_) => {} // the group is loaded below
             }
             // The pin keeps the index from being unloaded again before the read.
             pin.get_or_insert_with(|| self.pin(id));
@@ -150,19 +179,20 @@ impl Inner {
 
     /// Opens a stored group as idle, at startup. Damage is ignored here, and is reported when the group is first used.
     pub(super) fn open_stored(&self, id: GroupId) -> Result<(), StoreError> {
-        let slot = self.slot(id);
+        let slot = self.find_or_create_slot(id);
         let mut stored = self.read_stored(id);
-        // Retries while the storage device fails. `pause` sleeps, and returns false if the node is stopping.
-        while stored.as_ref().is_err_and(StoreError::is_outage) && self.store.space.pause() {
+        // Retries while the storage device fails, until the node stops.
+        while stored.as_ref().is_err_and(StoreError::is_device_failure)
+            && self.store.space.sleep_before_retry()
+        {
             stored = self.read_stored(id);
         }
         match stored {
             Ok(Some(group)) => {
-                // Makes the group's name and port known to request routing.
-                self.publish_name(&group);
+                self.publish_name_and_port(&group);
                 let mut memory = slot.memory.write();
                 *memory = Memory::Idle(group);
-                slot.publish(&memory);
+                slot.refresh_copies(&memory);
             }
             Err(error) if !error.is_damage() => return Err(error),
             Ok(None) | Err(_) => {} // the tree is empty or damaged
@@ -180,23 +210,24 @@ impl Inner {
         ) {
             return Ok(());
         }
-        let checkpoint_lock = slot.checkpoint_lock.try_lock(); // waiting would break the order of locks
+        // This lock must be taken before `memory`, so waiting for it here could deadlock.
+        let checkpoint_lock = slot.checkpoint_lock.try_lock();
         memory.transition(Memory::Loading);
-        // `publish` updates the slot's copies of this state, which are read without the lock.
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
+        // New entries are deferred from here on.
         slot.deferred.lock().entries.get_or_insert_default();
-        if let Err(error) = self.build(id, &mut memory) {
-            slot.publish(&memory);
+        if let Err(error) = self.load_index(id, &mut memory) {
+            slot.refresh_copies(&memory);
             let mut deferred = slot.deferred.lock();
-            deferred.fail(&error);
+            deferred.on_load_failed(&error);
             if !deferred.is_empty() {
-                self.loads.add(id); // the deferred entries need a retry, even without another reader
+                self.load_jobs.add(id); // the deferred entries need a retry, even without another reader
             }
             return Err(error);
         }
-        slot.touch();
+        slot.mark_index_used();
         let has_applied_entries = self.apply_deferred(id, slot, &mut memory, checkpoint_lock);
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         if has_applied_entries {
             Self::notify_watchers(slot, memory);
         }
@@ -205,14 +236,14 @@ impl Inner {
 
     /// Makes a group [`Memory::Loaded`]. A group whose LSM tree has no checkpoint fails with [`KvError::BeingRestored`]: the
     /// group's data is elsewhere, so reading it as empty would be wrong.
-    pub(super) fn build(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
-        if matches!(memory, Memory::Unknown) {
+    pub(super) fn load_index(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
+        if matches!(memory, Memory::Absent) {
             if !self.store.has(id) {
                 *memory = Memory::Loaded(Group::empty(id, &self.cached));
                 return Ok(());
             }
             let group = self.read_stored(id)?.ok_or(KvError::BeingRestored(id))?;
-            self.publish_name(&group);
+            self.publish_name_and_port(&group);
             *memory = Memory::Loading(group);
         }
         if let Memory::Idle(group) | Memory::Loading(group) = memory {
@@ -238,15 +269,16 @@ impl Inner {
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
-            && !group.needs_sweep_step();
-        let freed = is_idle.then(|| group.unload_keys());
+            && !group.has_unfinished_sweep();
+        // Freeing a large index takes long, so it is dropped only after the locks are released.
+        let unloaded_index = is_idle.then(|| group.unload_keys());
         if is_idle {
             memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
-        slot.publish(&memory);
+        slot.refresh_copies(&memory);
         drop((memory, checkpoint_lock));
-        if freed.is_some() {
+        if unloaded_index.is_some() {
             self.store.close(id);
         }
     }
@@ -309,8 +341,10 @@ impl Inner {
         loop {
             {
                 let mut deferred = slot.deferred.lock();
-                let is_loading = deferred.entries.is_some() && (has_waited || !deferred.is_empty());
-                if is_loading && deferred.bytes < self.budget.deferred {
+                // A load that has only just begun may end soon, so the first batch waits once for the lock before it is deferred.
+                let is_loading = deferred.entries.is_some();
+                let should_defer = is_loading && (has_waited || !deferred.is_empty());
+                if should_defer && deferred.bytes < self.budget.deferred {
                     deferred.push(batch);
                     return None;
                 }
@@ -320,25 +354,25 @@ impl Inner {
                 continue;
             };
             // The number of rows that must be read to build the index.
-            let changes = match &*memory {
+            let row_count = match &*memory {
                 Memory::Idle(group) if batch.iter().any(|(_, entry)| needs_keys(group, entry)) => {
                     group.keys.changes()
                 }
                 Memory::Loading(group) => group.keys.changes(),
-                Memory::Unknown => 0,
+                Memory::Absent => 0,
                 Memory::Idle(_) | Memory::Loaded(_) | Memory::Discarded | Memory::Damaged => {
                     return Some(memory);
                 }
             };
             memory.transition(Memory::Loading);
-            slot.publish(&memory);
+            slot.refresh_copies(&memory);
             slot.on_load_requested();
             if slot.deferred.lock().entries.is_some() {
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
-            } else if changes > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
+            } else if row_count > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(batch);
-                self.loads.add(id);
+                self.load_jobs.add(id);
                 return None;
             } else {
                 return Some(memory);
@@ -349,57 +383,31 @@ impl Inner {
     /// Loads a small group in the apply stage. Returns false after a transient error, for which the other groups must not wait.
     /// Any other error recurs when the first entry is applied.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
-        if matches!(memory, Memory::Unknown) {
+        if matches!(memory, Memory::Absent) {
             return true;
         }
         if self.exceeds_index_limit(0) {
-            self.loads.add(id); // a loader evicts other indexes, which may need checkpoints
+            self.load_jobs.add(id); // a loader evicts other indexes, which may need checkpoints
         }
-        !self
-            .build(id, memory)
-            .is_err_and(|error| is_transient(&error))
+        let loaded = self.load_index(id, memory);
+        !loaded.is_err_and(|error| is_transient(&error))
     }
 
     /// Loads a group on a background thread. Retries after an error for as long as deferred entries wait. A removed group has none.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
-        while let Err(error) = self
-            .store
-            .space
-            .retry_on_shortage(|| self.read_with_index(id, |_| ()))
-        {
+        let load = || self.read_with_index(id, |_| ());
+        while let Err(error) = self.store.space.retry_transient(load) {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let has_deferred_entries = self
-                .find(id)
+                .find_slot(id)
                 .is_some_and(|slot| !slot.deferred.lock().is_empty());
-            if !has_deferred_entries || self.loads.is_closed() {
+            if !has_deferred_entries || self.load_jobs.is_closed() {
                 return;
             }
             thread::sleep(RETRY_PERIOD);
         }
         // Unloads other groups if the indexes now exceed their memory limit. The argument is the size of a further index to fit.
         self.evict_indexes(0);
-    }
-}
-
-impl Deferred {
-    /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
-    /// are dropped, and the engine replaces the group's state.
-    fn fail(&mut self, error: &KvError) {
-        let has_deferred_entries = !self.is_empty();
-        let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
-        if has_deferred_entries && is_node_failure {
-            return;
-        }
-        self.entries = None;
-        self.bytes = 0;
-        if has_deferred_entries {
-            self.error = Some(GroupError::Damaged(error.to_string()));
-        }
-    }
-
-    /// Returns the error that has halted the group, if any.
-    pub(super) fn error(&self) -> Option<GroupError> {
-        self.error.clone()
     }
 }

@@ -13,6 +13,7 @@ use multiraft_engine::snapshot::SnapshotView;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 
+use super::load::KeyIndex;
 use super::{Inner, KvMachine, Memory};
 use crate::auth::Credentials;
 use crate::backup::Backup;
@@ -20,7 +21,7 @@ use crate::backup::slice::{Cut, Streams, Version};
 use crate::change::Change;
 use crate::error::{KvError, Refusal, StoreError};
 use crate::group::Group;
-use crate::read::{Part, Selected};
+use crate::read::{FoundKeys, Part};
 use crate::snapshot::GroupView;
 use crate::store::View;
 
@@ -36,11 +37,10 @@ const MAX_CACHED_VALUES: usize = 16;
 
 /// A range read in progress.
 pub(super) struct Search {
-    /// The keys found so far.
-    pub selected: Selected,
+    pub found_keys: FoundKeys,
     header: ResponseHeader,
-    /// The [`Group::instance`] that is read. It changes if a snapshot replaces the group's state.
-    instance: u64,
+    /// The [`Group::instance_id`] at the start of the search. It changes if a snapshot replaces the group's state.
+    instance_id: u64,
 }
 
 impl Search {
@@ -51,9 +51,9 @@ impl Search {
         request: &RangeRequest,
     ) -> Result<Self, Refusal> {
         Ok(Self {
-            selected: Selected::begin(group, request, header.revision)?,
+            found_keys: FoundKeys::begin(group, request, header.revision)?,
             header,
-            instance: group.instance,
+            instance_id: group.instance_id,
         })
     }
 
@@ -67,7 +67,9 @@ impl Search {
         check_applied(group, needed)?;
         if group.auth.is_enabled() {
             let caller = group.auth.caller(credentials).map_err(Refusal::from)?;
-            let allowed = (group.auth).check_read(&caller, &request.key, &request.range_end);
+            let allowed = group
+                .auth
+                .check_read(&caller, &request.key, &request.range_end);
             allowed.map_err(Refusal::from)?;
         }
         Ok(Self::at(group, group.header(), request)?)
@@ -75,7 +77,7 @@ impl Search {
 
     /// Whether the search can continue: the group was neither replaced, nor compacted beyond the revision that is read.
     fn is_valid_for(&self, group: &Group) -> bool {
-        self.instance == group.instance && self.selected.is_revision_readable(group)
+        self.instance_id == group.instance_id && self.found_keys.is_revision_readable(group)
     }
 }
 
@@ -116,8 +118,8 @@ impl KvMachine {
     ) -> Result<RangeResponse, KvError> {
         // The list of found keys takes memory too, so an oversized range must be cancelled before all its keys are found.
         let mut reported_bytes = 0;
-        let on_step = |selected: &Selected| {
-            let unreported_bytes = selected
+        let on_step = |found_keys: &FoundKeys| {
+            let unreported_bytes = found_keys
                 .min_bytes_so_far(request)
                 .saturating_sub(reported_bytes);
             if unreported_bytes < REPORT_STEP_BYTES {
@@ -133,33 +135,31 @@ impl KvMachine {
             Search::begin(group, needed, credentials, request)
         })?;
         let Search {
-            selected,
+            found_keys,
             header,
-            instance,
+            instance_id,
         } = search;
-        let unreported_bytes = selected.min_bytes(request).saturating_sub(reported_bytes);
+        let unreported_bytes = found_keys.min_bytes(request).saturating_sub(reported_bytes);
         reported_bytes += unreported_bytes;
         if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);
         }
+        // The bytes that were predicted above must not be reported a second time.
+        let report_growth = |_: &Change, added_bytes: usize| {
+            let already_reported = added_bytes.min(reported_bytes);
+            reported_bytes -= already_reported;
+            should_continue(added_bytes - already_reported)
+        };
         let mut fetched = Vec::new();
-        let response = selected.build_response_while(
-            |_, added_bytes| {
-                let already_reported = added_bytes.min(reported_bytes);
-                reported_bytes -= already_reported;
-                should_continue(added_bytes - already_reported)
-            },
-            request,
-            header,
-            |revision| {
-                let change = view.expect_change(revision)?;
-                if fetched.len() <= MAX_CACHED_VALUES {
-                    fetched.push(Arc::clone(&change));
-                }
-                Ok(change)
-            },
-        )?;
-        self.cache(id, instance, &fetched);
+        let fetch = |revision| {
+            let change = view.required_change(revision)?;
+            if fetched.len() <= MAX_CACHED_VALUES {
+                fetched.push(Arc::clone(&change));
+            }
+            Ok(change)
+        };
+        let response = found_keys.build_response_while(report_growth, request, header, fetch)?;
+        self.cache_values(id, instance_id, &fetched);
         response.ok_or(KvError::Interrupted)
     }
 
@@ -174,14 +174,14 @@ impl KvMachine {
         bytes: usize,
         should_continue: &mut dyn FnMut(usize) -> bool,
     ) -> Result<Part, KvError> {
-        let (selected, view) = self.inner.read_with_index(id, |group| {
+        let (found_keys, view) = self.inner.read_with_index(id, |group| {
             self.inner.check_not_corrupt(group)?;
-            let mut selected = Search::begin(group, needed, credentials, request)?.selected;
-            selected.advance(group, request, STEP_KEYS);
-            Ok::<_, KvError>((selected, self.inner.store.view(id)?))
+            let mut found_keys = Search::begin(group, needed, credentials, request)?.found_keys;
+            found_keys.advance(group, request, STEP_KEYS);
+            Ok::<_, KvError>((found_keys, self.inner.store.view(id)?))
         })??;
-        let part = selected.part(request, bytes, should_continue, |revision| {
-            view.expect_change(revision)
+        let part = found_keys.part(request, bytes, should_continue, |revision| {
+            view.required_change(revision)
         })?;
         part.ok_or(KvError::Interrupted)
     }
@@ -194,18 +194,17 @@ impl KvMachine {
         credentials: &Credentials,
         request: &RangeRequest,
     ) -> Option<Result<RangeResponse, KvError>> {
-        let slot = self.inner.find(id)?;
-        // Mark the index as recently used, which delays its eviction.
-        slot.touch();
+        let slot = self.inner.find_slot(id)?;
+        slot.mark_index_used();
         let search = match &*slot.memory.try_read()? {
             Memory::Loaded(group) => {
                 let checked = self.inner.check_not_corrupt(group);
                 let started =
                     checked.and_then(|()| Search::begin(group, needed, credentials, request));
                 started.map(|mut search| {
-                    let selected = &mut search.selected;
-                    let is_done = selected.advance(group, request, MAX_NONBLOCKING_KEYS);
-                    (is_done && selected.is_in_memory()).then_some(search)
+                    let found_keys = &mut search.found_keys;
+                    let is_done = found_keys.advance(group, request, MAX_NONBLOCKING_KEYS);
+                    (is_done && found_keys.is_in_memory()).then_some(search)
                 })
             }
             _ => return None,
@@ -213,10 +212,10 @@ impl KvMachine {
         match search {
             Ok(search) => {
                 let Search {
-                    selected, header, ..
+                    found_keys, header, ..
                 } = search?;
                 let response =
-                    selected.build_response(request, header, |_| unreachable!("all is here"));
+                    found_keys.build_response(request, header, |_| unreachable!("all is here"));
                 Some(response.map_err(KvError::from))
             }
             Err(error) => Some(Err(error)),
@@ -225,9 +224,8 @@ impl KvMachine {
 
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. A client
     /// that waits for a lock checks the holder's key with it. Never waits: returns `None` while the group is being changed.
-    pub fn key_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
-        let slot = self.inner.slots.read().get(&id).map(Arc::clone);
-        let Some(slot) = slot else {
+    pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
+        let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
         };
         match &*slot.memory.try_read()? {
@@ -240,16 +238,19 @@ impl KvMachine {
     }
 
     /// Caches the values that a small read has fetched from the store. Large reads are not cached, so that a scan does not evict
-    /// frequently read keys. `instance` identifies the group's memory at the time of the read.
-    fn cache(&self, id: GroupId, instance: u64, fetched: &[Arc<Change>]) {
+    /// frequently read keys. `instance_id` identifies the group's memory at the time of the read.
+    fn cache_values(&self, id: GroupId, instance_id: u64, fetched: &[Arc<Change>]) {
         if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
         }
         let bytes = fetched.iter().map(|change| change.bytes()).sum();
         // The cache's size limit grows with the recent misses.
-        (self.inner.scheduler.missed_bytes).fetch_add(bytes, Ordering::Relaxed);
-        self.inner.with_loaded(id, |group| {
-            if group.instance == instance {
+        self.inner
+            .scheduler
+            .missed_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
+        self.inner.with_loaded_group(id, |group| {
+            if group.instance_id == instance_id {
                 for change in fetched {
                     group.cache(change);
                 }
@@ -265,8 +266,7 @@ impl KvMachine {
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
-        // The `false` here and below means that the view does not need the index of keys.
-        self.inner.take_view(group, false, view)?
+        self.inner.capture_state(group, KeyIndex::NotNeeded, view)?
     }
 
     /// Prepares a backup of a group as an etcd database. The group must have applied the entry `needed`. Reads the whole state,
@@ -278,10 +278,12 @@ impl KvMachine {
         is_wanted: &dyn Fn() -> bool,
     ) -> Result<Backup, KvError> {
         let store = &self.inner.store;
-        let view = self.inner.take_view(group, false, |group| {
-            check_applied(group, needed)?;
-            Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
-        })??;
+        let view = self
+            .inner
+            .capture_state(group, KeyIndex::NotNeeded, |group| {
+                check_applied(group, needed)?;
+                Ok::<_, KvError>(GroupView::new(store.view(group.id)?, group))
+            })??;
         Backup::new(view, is_wanted).map_err(|error| {
             let error = error.downcast::<StoreError>();
             error.unwrap_or_else(StoreError::Directory).into()
@@ -292,7 +294,7 @@ impl KvMachine {
     /// revisions after `after` (a slice), or a full copy too. An idle group stays unloaded.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
-        self.inner.take_view(id, false, |group| {
+        self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
             self.inner.check_not_corrupt(group)?;
             Ok(Cut::new(group, &self.inner.store, after, streams)?)
         })?
@@ -308,7 +310,7 @@ impl KvMachine {
         if cut.digest.is_some() {
             return Ok(cut);
         }
-        self.inner.take_view(id, true, |group| {
+        self.inner.capture_state(id, KeyIndex::Needed, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)
@@ -319,9 +321,9 @@ impl KvMachine {
     /// returns `None` while the group is being changed or loaded.
     #[doc(hidden)]
     pub fn version_now(&self, id: GroupId) -> Option<Version> {
-        Some(Version::of(
-            self.inner.find(id)?.memory.try_read()?.up_to_date_group()?,
-        ))
+        let slot = self.inner.find_slot(id)?;
+        let memory = slot.memory.try_read()?;
+        Some(Version::of(memory.up_to_date_group()?))
     }
 
     /// Returns a group's newest revision, and the bytes of its history, leases, users and roles.
@@ -341,7 +343,7 @@ impl KvMachine {
     }
 
     /// Returns each group's id, its size in bytes, and whether etcd's CORRUPT alarm is raised for this replica. Never waits.
-    pub fn survey(&self) -> Vec<(GroupId, u64, bool)> {
+    pub(crate) fn sizes_and_alarms(&self) -> Vec<(GroupId, u64, bool)> {
         let slots = self.inner.slots.read();
         slots
             .iter()
@@ -373,18 +375,18 @@ impl Inner {
         &self,
         id: GroupId,
         request: &RangeRequest,
-        mut on_step: impl FnMut(&Selected) -> Result<(), E>,
+        mut on_step: impl FnMut(&FoundKeys) -> Result<(), E>,
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
         let _pin = self.pin(id);
-        let mut search = None;
+        let mut paused_search = None;
         loop {
             let step = self.read_with_index(id, |group| {
-                let previous = search
+                let resumed = paused_search
                     .take()
-                    .filter(|previous: &Search| previous.is_valid_for(group));
-                let mut search = previous.map_or_else(|| begin(group), Ok)?;
-                let is_done = search.selected.advance(group, request, STEP_KEYS);
+                    .filter(|search: &Search| search.is_valid_for(group));
+                let mut search = resumed.map_or_else(|| begin(group), Ok)?;
+                let is_done = search.found_keys.advance(group, request, STEP_KEYS);
                 // The view is taken under the group's lock, so it has every change that the index has just listed.
                 let view = is_done.then(|| self.store.view(id)).transpose();
                 let view = view.map_err(KvError::from)?;
@@ -393,8 +395,8 @@ impl Inner {
             match step?? {
                 (done, Some(view)) => return Ok((done, view)),
                 (unfinished, None) => {
-                    on_step(&unfinished.selected)?;
-                    search = Some(unfinished);
+                    on_step(&unfinished.found_keys)?;
+                    paused_search = Some(unfinished);
                 }
             }
         }

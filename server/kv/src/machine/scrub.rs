@@ -11,11 +11,12 @@ use multiraft_engine::types::GroupId;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Inner, KvMachine};
-use crate::store::PIECE_BYTES;
+use crate::store::SCRUB_READ_BYTES;
 
 const BYTES_PER_SECOND: u64 = 8 << 20;
-/// The pause after each read, which limits the rate. A read has at most [`PIECE_BYTES`], and a smaller one gets the same pause.
-const PAUSE: Duration = Duration::from_micros(1_000_000 * PIECE_BYTES as u64 / BYTES_PER_SECOND);
+/// The pause after each read, which limits the rate. A read has at most [`SCRUB_READ_BYTES`], and a smaller one gets the same pause.
+const PAUSE: Duration =
+    Duration::from_micros(1_000_000 * SCRUB_READ_BYTES as u64 / BYTES_PER_SECOND);
 /// The delay before the first pass, so that scrubbing does not compete with the node's startup for the disk.
 const FIRST_DELAY: Duration = Duration::from_secs(60);
 
@@ -44,14 +45,15 @@ impl Scrubber {
     /// Sleeps for this time. Returns false if the machine is closed.
     fn sleep(&self, time: Duration) -> bool {
         let mut state = self.state.lock();
-        (self.changed).wait_while_for(&mut state, |state| !state.is_closed, time);
+        self.changed
+            .wait_while_for(&mut state, |state| !state.is_closed, time);
         !state.is_closed
     }
 
     /// Waits until scrubbing is started, and returns its interval. Returns `None` if the machine is closed first.
     fn await_interval(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        (self.changed).wait_while(&mut state, |state| {
+        self.changed.wait_while(&mut state, |state| {
             state.interval.is_none() && !state.is_closed
         });
         state.interval

@@ -25,8 +25,8 @@ use multiraft_engine::types::{GroupId, NodeId};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 
-use super::manifest::invalid;
-use crate::error::{StoreError, is_outage};
+use super::manifest::damaged_file;
+use crate::error::{StoreError, is_device_failure};
 
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
@@ -61,8 +61,10 @@ pub(crate) struct Device {
 struct Suspect {
     first_error: Instant,
     last_error: Instant,
-    /// The other member that leads the group, if any, and the time from which [`DAMAGE_DELAY`] is measured.
-    other_leader: (Option<NodeId>, Instant),
+    /// The other member that leads the group, if any.
+    other_leader: Option<NodeId>,
+    /// The time from which [`DAMAGE_DELAY`] is measured.
+    delay_started_at: Instant,
     /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
     has_no_other_leader: bool,
 }
@@ -117,15 +119,18 @@ impl Device {
     ) -> Vec<GroupId> {
         let mut overdue = Vec::new();
         for (&group, suspect) in self.suspects.lock().iter_mut() {
-            let (leader, (previous_leader, since)) = (other_leader(group), suspect.other_leader);
+            let (leader, previous_leader) = (other_leader(group), suspect.other_leader);
             suspect.has_no_other_leader = leader.is_none();
-            let is_overdue =
-                suspect.has_no_other_leader && suspect.last_error >= since + DAMAGE_DELAY;
+            let is_overdue = suspect.has_no_other_leader
+                && suspect.last_error >= suspect.delay_started_at + DAMAGE_DELAY;
             // The delay restarts with each new leader. It also restarts when it has expired, which spaces out the transfers.
             if leader != previous_leader || is_overdue {
-                suspect.other_leader = (leader, now);
+                suspect.other_leader = leader;
+                suspect.delay_started_at = now;
             }
-            overdue.extend((is_overdue && leader == previous_leader).then_some(group));
+            if is_overdue && leader == previous_leader {
+                overdue.push(group);
+            }
         }
         overdue
     }
@@ -135,7 +140,7 @@ impl Device {
     }
 
     /// Probes a failing device to detect its recovery, because no client request reaches it any more.
-    pub fn check_again(&self) {
+    pub fn probe_for_recovery(&self) {
         if self.is_failing() && !self.is_slow() && self.probe_succeeds() {
             self.is_failing.store(false, Relaxed);
         }
@@ -143,8 +148,7 @@ impl Device {
 
     /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
-        // An "outage" is one of the four error codes in the module comment.
-        if !error.is_outage() {
+        if !error.is_device_failure() {
             return error;
         }
         if self.is_slow() || !self.probe_succeeds() {
@@ -153,8 +157,7 @@ impl Device {
             }
             self.suspects.lock().clear();
         } else if self.is_persistent(group, Instant::now()) {
-            // `invalid` creates an error that counts as damage.
-            return invalid(error.to_string());
+            return damaged_file(error.to_string());
         }
         error
     }
@@ -166,17 +169,20 @@ impl Device {
         let suspect = suspects.entry(group).or_insert(Suspect {
             first_error: now,
             last_error: now,
-            other_leader: (None, now),
+            other_leader: None,
+            delay_started_at: now,
             has_no_other_leader: false,
         });
         suspect.last_error = now;
-        (!suspect.has_no_other_leader && now >= suspect.other_leader.1 + DAMAGE_DELAY)
+        let has_failed_under_other_leader =
+            !suspect.has_no_other_leader && now >= suspect.delay_started_at + DAMAGE_DELAY;
+        has_failed_under_other_leader
             || now >= suspect.first_error + DAMAGE_DELAY_WITHOUT_OTHER_LEADER
     }
 
     /// Whether a probe of the device succeeds in time. A lack of space or descriptors is not the device's fault.
     fn probe_succeeds(&self) -> bool {
-        probe(&self.dir).map_or_else(|error| !is_outage(&error), |time| time < SLOW_READ)
+        probe(&self.dir).map_or_else(|error| !is_device_failure(&error), |time| time < SLOW_READ)
     }
 }
 
@@ -241,8 +247,7 @@ mod tests {
         device.is_persistent(GROUP, start);
         device.slow_polls.store(u16::MAX, Relaxed);
         let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
-        // `passes` means that the error is transient.
-        assert!(error.passes() && !error.is_damage(), "{error}");
+        assert!(error.is_retryable() && !error.is_damage(), "{error}");
         assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
     }
 
@@ -257,12 +262,12 @@ mod tests {
         assert!(!device.is_failing());
         let hung = device.begin_read();
         (0..=SLOW_POLLS).for_each(|_| device.poll());
-        device.check_again();
+        device.probe_for_recovery();
         assert!(device.is_failing());
         drop(hung);
         (0..16).for_each(|_| device.poll());
         assert!(device.is_failing());
-        (0..16).for_each(|_| device.check_again());
+        (0..16).for_each(|_| device.probe_for_recovery());
         assert!(!device.is_failing());
     }
 }

@@ -34,7 +34,7 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 
 /// The file that marks a tree as deleted.
-const RETIRED: &str = "retired";
+const DELETED_MARKER: &str = "retired";
 /// The library's directories.
 pub(super) const TABLES: &str = "tables";
 pub(super) const VALUES: &str = "blobs";
@@ -47,7 +47,7 @@ pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
 /// The number of unmerged tables at which a merge is due. Each write of a batch adds such tables.
 const MERGE_THRESHOLD: u8 = 12;
 /// The number of unmerged tables at which a write must merge first. A manifest holds at most 255.
-const MAX_UNMERGED: usize = 100;
+const MAX_UNMERGED_TABLES: usize = 100;
 
 /// The caches and counters that all trees share.
 pub(super) struct Caches {
@@ -108,8 +108,8 @@ pub(super) struct Tree {
     caches: Arc<Caches>,
     /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
     is_created: AtomicBool,
-    /// Whether the tree is marked as deleted ("retired").
-    is_retired: AtomicBool,
+    /// Whether the tree is marked as deleted.
+    is_deleted: AtomicBool,
     /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
     has_failed_change: AtomicBool,
     disk_bytes: AtomicU64,
@@ -155,7 +155,7 @@ impl OpenTree {
     }
 
     /// Returns the sequence number of the oldest version that a view still reads.
-    fn watermark(&self) -> SeqNo {
+    fn oldest_read_seqno(&self) -> SeqNo {
         let oldest = self.old_pins.iter().find_map(Weak::upgrade);
         oldest.map_or(*self.pin, |pin| *pin)
     }
@@ -178,13 +178,17 @@ pub(super) fn is_trash(dir: &Path) -> bool {
 
 impl Tree {
     /// Returns a handle for the tree in an existing directory, without opening the tree.
-    pub fn at(group: GroupId, dir: PathBuf, caches: &Arc<Caches>) -> Result<Arc<Self>, StoreError> {
+    pub fn new(
+        group: GroupId,
+        dir: PathBuf,
+        caches: &Arc<Caches>,
+    ) -> Result<Arc<Self>, StoreError> {
         let has = |file: &str| dir.join(file).try_exists().map(AtomicBool::new);
         Ok(Arc::new(Self {
             group,
             caches: Arc::clone(caches),
             is_created: has(manifest::CURRENT)?,
-            is_retired: has(RETIRED)?,
+            is_deleted: has(DELETED_MARKER)?,
             has_failed_change: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             merging: Mutex::default(),
@@ -211,8 +215,8 @@ impl Tree {
     }
 
     /// Marks the tree as deleted, durably. Its directory is removed when the last reference is dropped.
-    pub fn retire(&self) -> Result<(), StoreError> {
-        let marker_path = self.dir.join(RETIRED);
+    pub fn mark_deleted(&self) -> Result<(), StoreError> {
+        let marker_path = self.dir.join(DELETED_MARKER);
         let marked = match File::create(&marker_path) {
             // A disk without a free inode cannot create the marker, but can rename an existing file to it.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
@@ -222,12 +226,12 @@ impl Tree {
         };
         let synced = marked.and_then(|()| self.caches.sync_dir(&self.dir));
         synced.map_err(|error| self.classify_error(storage_error(error)))?;
-        self.is_retired.store(true, Ordering::Relaxed);
+        self.is_deleted.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    pub fn is_retired(&self) -> bool {
-        self.is_retired.load(Ordering::Relaxed)
+    pub fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Relaxed)
     }
 
     pub fn disk_bytes(&self) -> u64 {
@@ -252,8 +256,10 @@ impl Tree {
             if self.is_created() {
                 self.read(|| {
                     let files = manifest::files(&self.dir)?;
-                    // `check_tail` verifies a file's table of contents. A damaged one could make the library abort the process.
-                    files.iter().try_for_each(ListedFile::check_tail)
+                    // A damaged table of contents could make the library abort the process.
+                    files
+                        .iter()
+                        .try_for_each(ListedFile::check_table_of_contents)
                 })?;
             }
             let open = catch_panic(|| self.open()).map_err(|error| self.classify_error(error))?;
@@ -307,7 +313,8 @@ impl Tree {
     }
 
     fn open(&self) -> lsm_tree::Result<OpenTree> {
-        let (next, visible) = <(SequenceNumberCounter, SequenceNumberCounter)>::default();
+        let next = SequenceNumberCounter::default();
+        let visible = SequenceNumberCounter::default();
         // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim`
         // rewrites them in steps instead.
         let values = KvSeparationOptions::default()
@@ -372,24 +379,37 @@ impl Tree {
     /// Runs `change` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
     ///
     /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is still read.
-    pub(super) fn change<T, E: From<StoreError>>(
+    pub(super) fn create_version<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (lsm, visible, watermark) = {
+        let (lsm, visible, oldest_read_seqno) = {
             let mut state = self.state.lock();
             let open = self.ensure_open(&mut state)?;
-            (open.lsm.clone(), open.visible.clone(), open.watermark())
+            (
+                open.lsm.clone(),
+                open.visible.clone(),
+                open.oldest_read_seqno(),
+            )
         };
-        let result = (self.roll_back_manifest(&lsm, &visible).map_err(E::from))
-            .and_then(|()| change(&lsm, watermark))
+        let result = self
+            .roll_back_manifest(&lsm, &visible)
+            .map_err(E::from)
+            .and_then(|()| change(&lsm, oldest_read_seqno))
             .inspect_err(|_| self.has_failed_change.store(true, Ordering::Relaxed))?;
         let garbage_stats = GarbageStats::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
-        let watermark = self.publish(garbage_stats);
+        let oldest_read_seqno = self.publish(garbage_stats);
         let mut versions = lsm.get_version_history_lock();
-        (versions.maintenance(&self.dir, watermark)).map_err(|error| self.classify_error(error))?;
+        versions
+            .maintenance(&self.dir, oldest_read_seqno)
+            .map_err(|error| self.classify_error(error))?;
         Ok(result)
+    }
+
+    /// Deletes the versions that no view pins any more.
+    pub(super) fn delete_unpinned_versions(&self) -> Result<(), StoreError> {
+        self.create_version(|_, _| Ok(()))
     }
 
     /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no file descriptor
@@ -413,13 +433,13 @@ impl Tree {
         }
     }
 
-    /// Works like [`Self::change`], for writing new rows. Takes the `writing` lock.
+    /// Works like [`Self::create_version`], for writing new rows. Takes the `writing` lock.
     pub(super) fn ingest<T, E: From<StoreError>>(
         &self,
         ingest: impl FnOnce(&AnyTree) -> Result<T, E>,
     ) -> Result<T, E> {
         let _writing = self.writing.lock();
-        self.change(|lsm, _| ingest(lsm))
+        self.create_version(|lsm, _| ingest(lsm))
     }
 
     /// Makes the newest version visible to new views. Returns the oldest version that is still read.
@@ -435,12 +455,12 @@ impl Tree {
             open.old_pins.push(Arc::downgrade(&old));
         }
         open.old_pins.retain(|pin| pin.strong_count() > 0);
-        open.watermark()
+        open.oldest_read_seqno()
     }
 
     /// After an error, reopens the tree, which deletes the files of the failed attempt. That works only while no view exists.
     fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
-        if result.is_err() && !self.is_retired() {
+        if result.is_err() && !self.is_deleted() {
             self.close();
             if let Err(error) = self.ensure_open(&mut self.state.lock()) {
                 tracing::debug!(group = %self.group, %error, "the tree does not open after a failure");
@@ -455,7 +475,7 @@ impl Tree {
         space: &Space,
         fill: impl FnOnce(&mut Batch<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        if self.garbage_stats().unmerged_tables >= MAX_UNMERGED {
+        if self.garbage_stats().unmerged_tables >= MAX_UNMERGED_TABLES {
             let merged = {
                 let _merging = self.merging.lock();
                 self.merge(space)
@@ -480,21 +500,22 @@ impl Tree {
         let open = state.open.as_ref();
         let is_idle = |open: &OpenTree| !is_loaded && Arc::strong_count(&open.pin) == 1;
         let garbage_stats = state.garbage_stats.unwrap_or_default();
-        open.is_some_and(OpenTree::has_unpinned_version)
-            || garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into()
-            || (!open.is_some_and(OpenTree::has_old_views)
-                && (open.is_some_and(is_idle) || garbage_stats.justifies_rewrite(effort)))
+        let can_delete_version = open.is_some_and(OpenTree::has_unpinned_version);
+        let is_merge_due = garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into();
+        let has_old_views = open.is_some_and(OpenTree::has_old_views);
+        let should_close = open.is_some_and(is_idle);
+        let should_rewrite = garbage_stats.justifies_rewrite(effort);
+        can_delete_version || is_merge_due || (!has_old_views && (should_close || should_rewrite))
     }
 
     /// Deletes unpinned versions, runs the merges that are due, and reclaims space; see [`super::Store::collect_garbage`].
     pub fn collect_garbage(&self, effort: Effort, space: &Space) -> Result<(), StoreError> {
-        if !self.is_created() || self.is_retired() {
+        if !self.is_created() || self.is_deleted() {
             return Ok(());
         }
         let collect = || -> Result<(), StoreError> {
             let _merging = self.merging.lock();
-            // An empty change deletes the versions that no view pins any more.
-            self.change(|_, _| Ok::<_, StoreError>(()))?;
+            self.delete_unpinned_versions()?;
             if self.garbage_stats().unmerged_tables >= MERGE_THRESHOLD.into() {
                 self.merge(space)?;
             }
@@ -514,24 +535,29 @@ impl Tree {
             .with_l0_threshold(MERGE_THRESHOLD)
             .with_table_target_size(TABLE_BYTES);
         let strategy = Arc::new(strategy);
-        let step = |lsm: &AnyTree, watermark| {
+        // Each step returns whether it has merged anything.
+        let step = |lsm: &AnyTree, oldest_read_seqno| {
             let old_version = lsm.current_version();
             // A merge rewrites the unmerged tables and the level below them, whose size is estimated here.
             let base_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
             let bytes =
                 (old_version.l0().size() + base_bytes).min(self.garbage_stats().table_bytes);
             let _reserved = space.reserve_for_rewrite(bytes);
-            space.check(bytes)?;
-            catch_panic(|| lsm.compact(strategy.clone(), watermark))?;
+            space.check_free(bytes)?;
+            catch_panic(|| lsm.compact(strategy.clone(), oldest_read_seqno))?;
             Ok::<_, StoreError>(lsm.current_version().id() != old_version.id())
         };
-        while self.change(step)? && !space.is_stopping() {}
+        while self.create_version(step)? && !space.is_stopping() {}
         Ok(())
     }
 
     /// Whether a view keeps an older version on disk.
     pub(super) fn has_old_views(&self) -> bool {
-        (self.state.lock().open.as_ref()).is_some_and(OpenTree::has_old_views)
+        self.state
+            .lock()
+            .open
+            .as_ref()
+            .is_some_and(OpenTree::has_old_views)
     }
 
     pub(super) fn garbage_stats(&self) -> GarbageStats {
@@ -548,11 +574,11 @@ impl Tree {
 
 impl Drop for Tree {
     fn drop(&mut self) {
-        if !self.is_retired() {
+        if !self.is_deleted() {
             return;
         }
         self.close();
-        // The rename comes first. Otherwise a crash could leave the directory without its `retired` file, as a live group.
+        // The rename comes first. Otherwise a crash could leave the directory without its deletion marker, as a live group.
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {
