@@ -23,7 +23,7 @@
 //! 2. The leader steps down, and refuses to vote for the shorter log.
 //! 3. The group has no leader, so the replica never gets a snapshot.
 //!
-//! A leader with unreadable entries cannot replicate them, so it steps down if no follower has them.
+//! A leader with unreadable entries cannot replicate them, so it steps down if no follower has them, or if its transfer fails.
 
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
@@ -191,7 +191,12 @@ impl Group {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
         let has_readable_log = self.log.applying() >= self.log.unreadable();
+        // A peer ignores the transfer if it has halted, or has applied a change that takes its vote. Only an election helps then.
+        let has_been_ignored = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
+            Some((_, matched)) if !has_readable_log && has_been_ignored(matched) => {
+                self.become_follower(self.hard_state.term, None);
+            }
             // The transferee must already have the unreadable entries, because this leader cannot send them.
             Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
                 self.on_transfer(best_transferee);
