@@ -97,8 +97,8 @@ impl HistorySummary {
         let marks = newest.iter().chain(older).flat_map(|mark| {
             [
                 mark.term.0,
-                mark.first.0,
-                mark.previous.0,
+                mark.first_index.0,
+                mark.previous_term.0,
                 u64::from(mark.random),
             ]
         });
@@ -118,8 +118,8 @@ impl HistorySummary {
         let marks = std::iter::from_fn(|| {
             Some(Mark {
                 term: Term(next()?),
-                first: Index(next()?),
-                previous: Term(next()?),
+                first_index: Index(next()?),
+                previous_term: Term(next()?),
                 random: u32::try_from(next()?).ok()?,
             })
         });

@@ -76,7 +76,7 @@ impl Group {
             && !self.group_has_other_incarnation() // the group knows this node with another data directory, so its disk was replaced or wiped
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
-            && !self.log.has_waiting_conf_change(self.applied_change)
+            && !self.log.has_waiting_conf_change(self.applied_conf_index)
             && self.hard_state.term < Term(u64::MAX)
     }
 
@@ -305,12 +305,12 @@ impl Group {
         }
         if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {
             candidate.votes.entry(from).or_insert(granted);
-            self.count_votes();
+            self.tally_votes();
         }
     }
 
     /// Ends the pre-vote or the election if the votes so far decide it.
-    fn count_votes(&mut self) {
+    fn tally_votes(&mut self) {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return;
         };

@@ -46,7 +46,7 @@ impl Group {
         }
         // A replica with a full disk refuses entries. One that is only overloaded accepts them, because the leader would just send
         // them again.
-        let has_space = self.driver.log_space != Room::Full || is_without_data(blocks);
+        let has_space = self.driver.log_space != Room::Full || has_only_control_entries(blocks);
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
             Ok(None) => {} // no entry was truncated
@@ -193,7 +193,7 @@ impl Group {
 /// 1. Two of three disks are full, and the leader fails.
 /// 2. The next leader cannot commit the first entry of its term.
 /// 3. The group cannot serve reads, although they need no disk space.
-fn is_without_data(blocks: &[Block]) -> bool {
+fn has_only_control_entries(blocks: &[Block]) -> bool {
     let mut entries = blocks.iter().flat_map(Block::entries);
     !blocks.is_empty() && entries.all(|entry| entry.kind != EntryKind::Normal)
 }

@@ -21,7 +21,7 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                self.applied_change <= log.commit().max(self.membership.index),
+                self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
             (

@@ -142,7 +142,7 @@ impl Leader {
     ///
     /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
     /// response waits for a disk. Pending reads and leases always need heartbeat responses.
-    fn skips_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
+    fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
         let ticks = std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
         let is_skipped = has_grown
@@ -297,7 +297,7 @@ impl Group {
         self.election.elapsed += 1;
         if self.election.elapsed >= self.limits.election_ticks {
             self.election.elapsed = 0;
-            let lacks_quorum = self.checks_quorum() && !self.has_live_quorum();
+            let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
             let steps_down = if self.is_recovering() {
                 self.has_lost_survivor()
             } else {
@@ -328,7 +328,7 @@ impl Group {
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
-            let is_skipped = leader.skips_heartbeats(self.log.last(), &self.limits);
+            let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
             if self.maybe_quiesce() {
                 return;
             }
@@ -363,7 +363,7 @@ impl Group {
     ///
     /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
     /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
-    fn checks_quorum(&self) -> bool {
+    fn needs_quorum_check(&self) -> bool {
         self.limits.check_quorum || self.pending_configuration().is_some()
     }
 
@@ -371,7 +371,7 @@ impl Group {
     ///
     /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its replica may have been
     /// deleted and be joining again. Such a replica keeps responding, but acknowledges no entries.
-    fn has_live_quorum(&mut self) -> bool {
+    fn check_quorum_active(&mut self) -> bool {
         let next = self.pending_configuration();
         let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
         let Role::Leader(leader) = &mut self.role else {

@@ -221,7 +221,7 @@ impl Group {
     /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
     /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm another one.
     pub(crate) fn may_count_as_member(&self) -> bool {
-        self.lifecycle.leader_commit().is_some()
+        self.lifecycle.leader_reported_index().is_some()
             || (self.barrier_to_store().is_some() && !self.is_quarantined())
     }
 

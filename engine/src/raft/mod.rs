@@ -91,7 +91,7 @@ use self::persistence::Writes;
 use self::progress::Progress;
 use self::read_index::ReadMode;
 use self::rpc::Rpc;
-use self::terms::LAST_TERM;
+use self::terms::MAX_TERM;
 use self::timers::ElectionTimer;
 use crate::compat::messages;
 use crate::description::{Description, Standing};
@@ -151,7 +151,7 @@ pub struct Group {
     is_witness: bool,
     /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
     /// equals `membership.index`.
-    applied_change: Index,
+    applied_conf_index: Index,
 
     // Time and I/O
     election: ElectionTimer,
@@ -177,7 +177,7 @@ pub struct Group {
     format: NodeFormat,
     /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask for
     /// the leadership.
-    transferred_in: Term,
+    transferred_away_in: Term,
     /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
     /// Whether the replica was created by this process as an initial member with an empty log. Its disk may have been wiped.
@@ -224,7 +224,7 @@ impl Group {
         let barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
-        let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
+        let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
@@ -261,7 +261,7 @@ impl Group {
             matched: (Term::ZERO, Index::ZERO),
             configuration: Arc::new(membership.configuration()),
             is_witness,
-            applied_change: membership.index,
+            applied_conf_index: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
                 // With read leases, a replica promises not to vote for a while. A replica without a term has made no such promise.
@@ -294,7 +294,7 @@ impl Group {
                 supported: own.format,
                 retry_ticks: 0,
             },
-            transferred_in: Term::ZERO,
+            transferred_away_in: Term::ZERO,
             membership_request_elapsed: 0,
             is_new_initial_member,
             #[cfg(feature = "scenarios")]
@@ -486,16 +486,16 @@ impl Group {
     fn on_applied(&mut self, index: Index) {
         // After a restart, any entry that was neither scanned nor applied may be a configuration change: its kind is unknown.
         // A leader commits nothing while such entries exist.
-        let had_unknown_kinds = self.log.has_unscanned_entries();
+        let had_unscanned_entries = self.log.has_unscanned_entries();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
         if lacked_state && !self.log.has_pending_snapshot() {
-            self.advance_join();
+            self.continue_join();
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.release_reservations(index);
         }
-        if had_unknown_kinds {
+        if had_unscanned_entries {
             self.maybe_commit(); // the entries of unknown kind may all be applied now
         }
         self.maybe_leave_joint();
@@ -550,7 +550,7 @@ impl Group {
             self.respond_to_read(reader, Err(Refusal::NoLeader));
         }
         if has_transferred_leadership && !self.cannot_apply() {
-            self.transferred_in = self.hard_state.term;
+            self.transferred_away_in = self.hard_state.term;
         }
     }
 

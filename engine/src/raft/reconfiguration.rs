@@ -196,7 +196,7 @@ impl Group {
         if index <= self.membership.index {
             return; // a replay after a restart: the stored membership includes this change
         }
-        self.applied_change = index;
+        self.applied_conf_index = index;
         match self.membership.changed(change, index) {
             Ok(membership) => self.set_membership(membership),
             Err(reason) => {
@@ -205,7 +205,7 @@ impl Group {
         }
         // A joining node waits until the group has recorded which version of the state machine's commands it supports.
         if change.formats.contains_key(&self.node) {
-            self.advance_join();
+            self.continue_join();
         }
     }
 
@@ -218,7 +218,7 @@ impl Group {
             self.is_witness = self.configuration.witnesses.contains(&self.node);
         }
         // This can move backwards: a re-added replica may get a snapshot from before its removal, and then applies later changes.
-        self.applied_change = membership.index;
+        self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
         self.format.retry_ticks = 0; // a pending announcement of this node's command format may be repeated at once
         self.wake_removed_peers(); // removed peers get no further messages, so they must not stay in the idle (quiesced) state

@@ -41,7 +41,7 @@ impl Group {
                     // and a leader whose own state is missing cannot send one.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, first) {
-                    self.on_progress(from);
+                    self.on_match_advanced(from);
                 }
             }
             AppendResponse::Rejected {
@@ -61,7 +61,7 @@ impl Group {
                 if last > end {
                     tracing::error!(group = %self.id, %from, %last, "holds what was never sent");
                 } else if peer.on_disk_full(last) {
-                    self.on_progress(from);
+                    self.on_match_advanced(from);
                 }
             }
             // The peer has lost its state, and asks for a snapshot that covers index `from`. No snapshot covers an uncommitted
@@ -72,7 +72,7 @@ impl Group {
     }
 
     /// Handles a higher match index, which may commit entries, free the peer's window, or let a leadership transfer proceed.
-    fn on_progress(&mut self, from: NodeId) {
+    fn on_match_advanced(&mut self, from: NodeId) {
         let committed = self.maybe_commit();
         let urgent = self.urgent_commit();
         let (last, commit) = (self.log.last(), self.log.commit());
@@ -259,7 +259,7 @@ impl Group {
         }
         // The new entries are encoded into one block, which all peers and the disk share.
         self.log.seal();
-        let end_for_witnesses = self.end_for_witnesses();
+        let last_index_for_witnesses = self.last_index_for_witnesses();
         let spare = self.choose_spare();
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -269,7 +269,7 @@ impl Group {
         for (&to, peer) in &mut peers {
             let mut wanted = std::mem::take(&mut peer.wanted);
             let last = if self.configuration.witnesses.contains(&to) {
-                end_for_witnesses
+                last_index_for_witnesses
             } else {
                 self.log.last()
             };
@@ -296,7 +296,7 @@ impl Group {
     ///
     /// A leader without a vote in the current or the pending configuration could not be elected again, so its own copy does not
     /// count. Witnesses then wait without a time limit until a voter with data of that configuration has the entry.
-    fn end_for_witnesses(&self) -> Index {
+    fn last_index_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
         };

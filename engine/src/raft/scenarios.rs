@@ -107,7 +107,7 @@ impl Group {
             .filter(|it| it.has_reports())?;
         Some((
             removal_notices.newest().index,
-            removal_notices.reported.len(),
+            removal_notices.senders.len(),
         ))
     }
 

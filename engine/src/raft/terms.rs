@@ -35,7 +35,7 @@ use crate::types::{NodeId, Term};
 
 /// The highest plausible term. A replica that has stored a higher one treats its disk as damaged, and is quarantined. Otherwise it
 /// would spread that term to its group.
-pub(super) const LAST_TERM: Term = Term(u64::MAX / 2);
+pub(super) const MAX_TERM: Term = Term(u64::MAX / 2);
 /// The maximum increase of a replica's term by one message. One election per second would need over a hundred years for it.
 /// Reaching the largest term thus takes four billion messages.
 const MAX_TERM_STEP: u64 = 1 << 32;

@@ -182,7 +182,7 @@ impl Group {
     /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
-        self.history.is_unsaved |= self.barrier_to_store().is_some();
+        self.history.needs_write |= self.barrier_to_store().is_some();
         if term > self.term() {
             self.follow_term(term, None);
         }
@@ -255,7 +255,7 @@ impl Group {
     ///
     /// It also holds for a witness whose join request reports a barrier, if the change adds no other voter. The request may be from
     /// an earlier replica of that witness, so the existing voters must remain able to confirm another barrier.
-    fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
+    fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -285,9 +285,9 @@ impl Group {
     /// - A quorum of `next` needs no barrier, or a voter that meets the second condition is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_quorum_without_barriers =
-            |it: &Configuration| it.has_quorum_of(|id| self.needs_no_barrier(id, it));
+            |it: &Configuration| it.has_quorum_of(|id| self.is_known_ready_to_vote(id, it));
         let mut ready_data_voters = next.all();
-        ready_data_voters.retain(|&id| next.may_lead(id) && self.needs_no_barrier(id, next));
+        ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
         let can_issue_afterwards = ready_data_voters
             .iter()
             .any(|&id| has_quorum_without_barriers(next) || next.is_in_every_quorum(id));

@@ -325,7 +325,7 @@ impl Group {
             Ok(blocks) => {
                 conflict.has_data = blocks
                     .iter()
-                    .any(|block| has_command(block, is_maintenance));
+                    .any(|block| has_client_command(block, is_maintenance));
                 let end = blocks.last().map(|block| (block.last(), block.term()));
                 conflict.searched_up_to = end.unwrap_or(conflict.searched_up_to);
             }
@@ -338,7 +338,7 @@ impl Group {
 ///
 /// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
 /// from being deleted while its history needs its vote.
-fn has_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
+fn has_client_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
     let mut commands = block.entries().filter(|it| it.kind == EntryKind::Normal);
     commands.any(|entry| {
         block.is_headers_only() || !(entry.payload.is_empty() || is_maintenance(&entry.payload))

@@ -45,11 +45,11 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
     /// The leader's lineage, while the log still ends with entries that the leader will replace.
-    next_lineage: Option<Box<Lineage>>,
+    deferred_lineage: Option<Box<Lineage>>,
     /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
-    pub(in crate::raft) is_unsaved: bool,
+    pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
-    random: u64,
+    nonce: u64,
     /// The term and the incarnation in which the present leader was checked.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
@@ -98,10 +98,10 @@ impl History {
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
-            next_lineage: None,
-            is_unsaved: false,
+            deferred_lineage: None,
+            needs_write: false,
             // The nonce is sent in a message field that normally holds a log index. The top bit distinguishes it from a real index.
-            random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
+            nonce: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
             conflict: None,
@@ -110,7 +110,7 @@ impl History {
     }
 
     pub(in crate::raft) fn nonce(&self) -> u64 {
-        self.random
+        self.nonce
     }
 
     /// Whether a check or a conflict needs ticks.
@@ -119,21 +119,21 @@ impl History {
     }
 
     /// Returns the checks in progress, and restarts their timeout.
-    fn pending(&mut self) -> &mut PendingChecks {
+    fn touch_pending(&mut self) -> &mut PendingChecks {
         let pending = self.pending.get_or_insert_default();
         pending.idle_ticks = 0;
         pending
     }
 
     fn set_lineage(&mut self, lineage: Lineage) {
-        self.is_unsaved |= self.lineage != lineage;
+        self.needs_write |= self.lineage != lineage;
         self.lineage = lineage;
-        self.next_lineage = None;
+        self.deferred_lineage = None;
     }
 
     /// Adopts the leader's lineage, once an append or a snapshot has replaced the end of the log.
     pub(in crate::raft) fn on_tail_replaced(&mut self) {
-        if let Some(lineage) = self.next_lineage.take() {
+        if let Some(lineage) = self.deferred_lineage.take() {
             self.set_lineage(*lineage);
         }
     }
@@ -174,7 +174,7 @@ impl Group {
 
     /// Returns whether the stored membership and lineage must be written again, and clears that flag.
     pub(crate) fn take_metadata_changed(&mut self) -> bool {
-        std::mem::take(&mut self.history.is_unsaved)
+        std::mem::take(&mut self.history.needs_write)
     }
 
     /// Creates the mark of a new leader, which has just appended its first entry.
@@ -186,9 +186,9 @@ impl Group {
         }
         let mark = Mark {
             term: self.term(),
-            first: self.log.last(),
-            previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
-            random: (mix(self.history.random, self.term().0) >> 32) as u32,
+            first_index: self.log.last(),
+            previous_term: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
+            random: (mix(self.history.nonce, self.term().0) >> 32) as u32,
         };
         // The new lineage has the stored marks that describe this log, followed by the new mark.
         let own_lineage = self.history.lineage.limited_to_log(&self.log);
@@ -292,7 +292,7 @@ impl Group {
             _ => true,
         };
         if may_defer {
-            let deferred = &mut self.history.pending().deferred;
+            let deferred = &mut self.history.touch_pending().deferred;
             if deferred.len() == MAX_DEFERRED_MESSAGES {
                 deferred.remove(0);
             }
@@ -302,11 +302,11 @@ impl Group {
 
     /// Requests a peer's summary, unless a request of this tick is still unanswered.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
-        if self.incarnation == 0 || self.history.pending().requested_peers.contains(&peer) {
+        if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
             return;
         }
-        self.history.pending().requested_peers.push(peer);
-        let nonce = self.history.random;
+        self.history.touch_pending().requested_peers.push(peer);
+        let nonce = self.history.nonce;
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
@@ -430,7 +430,7 @@ impl Group {
                 self.remove_rival(sender.node);
                 // A log that lacks an entry which this replica has acknowledged was rolled back. The replica must leave and rejoin.
                 if self.lacks_acknowledged_entry(sender.term, &theirs) {
-                    self.history.is_unsaved = true;
+                    self.history.needs_write = true;
                     return self.on_rollback(&reported);
                 }
                 let is_unexported =
@@ -455,7 +455,7 @@ impl Group {
                         || !theirs.as_leader_if_electable_by(&own).contradicts(&own)
                 });
                 if theirs.leads {
-                    self.history.pending().verified_leader = Some((sender, Some(theirs.lineage)));
+                    self.history.touch_pending().verified_leader = Some((sender, Some(theirs.lineage)));
                 }
                 self.handle_deferred(deferred);
             }
@@ -509,9 +509,9 @@ impl Group {
     /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated summary
     /// therefore causes no false result.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
-        let has_current_nonce = leader.leads && leader.nonce == self.history.random;
+        let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
-        let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
+        let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
         has_current_nonce && lacks_entry && !self.is_joining()
@@ -530,7 +530,7 @@ impl Group {
             self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
-        self.history.pending().verified_leader = Some((sender, None));
+        self.history.touch_pending().verified_leader = Some((sender, None));
         self.handle_deferred(deferred);
     }
 
@@ -577,7 +577,7 @@ impl Group {
         if self.history.export == Export::Done {
             self.history.export = Export::Unneeded;
         }
-        self.history.next_lineage = None;
+        self.history.deferred_lineage = None;
         let own = &self.history.lineage;
         // `founding` is the random number of the leader that wrote entry 1. A replica with committed entries keeps its own.
         let lineage = if self.log.commit() > Index::ZERO {
@@ -586,7 +586,7 @@ impl Group {
             lineage
         } else {
             let lineage = lineage.unwrap_or_default();
-            if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
+            if own.has_same_founding(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
                 // truncated now.
                 self.log.seal(); // Encodes the newest entries into a block first.
@@ -600,7 +600,7 @@ impl Group {
         // 2. The replica is elected, and commits those entries without marks.
         // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
         if lineage.rules_out(self.log.last(), self.log.last_term()) {
-            self.history.next_lineage = Some(Box::new(lineage));
+            self.history.deferred_lineage = Some(Box::new(lineage));
         } else {
             self.history.set_lineage(lineage);
         }

@@ -336,7 +336,7 @@ impl Group {
     /// recorded another incarnation of this node.
     ///
     /// Such a report is accepted even from an unknown node, because all other initial members may have been replaced since.
-    pub(in crate::raft) fn shows_bootstrap_before_wipe(&self, reported: &Membership) -> bool {
+    pub(in crate::raft) fn is_wiped_founder_of(&self, reported: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
             && reported.shares_founders_with(&self.membership)

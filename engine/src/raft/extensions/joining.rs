@@ -37,7 +37,7 @@ use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
 /// The minimum ticks between two join requests for the second to count as a repetition. Closer requests may be one delayed burst.
-const REPEAT_TICKS: u64 = 2;
+const MIN_REPEAT_TICKS: u64 = 2;
 
 /// The desired membership of this node. The replica requests it until it is reached or refused, or the caller cancels it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +126,7 @@ impl Group {
     }
 
     /// Whether this node has asked for a role and an address that it does not have yet.
-    pub(in crate::raft) fn wants_to_join(&self) -> bool {
+    pub(in crate::raft) fn is_join_pending(&self) -> bool {
         let desired = self
             .lifecycle
             .membership_goal()
@@ -170,8 +170,8 @@ impl Group {
     /// 1. The join completes, and the node stops.
     /// 2. The group has a voter whose format is unknown.
     /// 3. The group refuses commands of newer formats.
-    pub(in crate::raft) fn advance_join(&mut self) {
-        if !self.wants_to_join() {
+    pub(in crate::raft) fn continue_join(&mut self) {
+        if !self.is_join_pending() {
             return;
         }
         if self.must_announce_format() {
@@ -260,7 +260,7 @@ impl Group {
         }
         // The leader refuses the change if the membership has changed after this index.
         let expected_index = if self.is_joining() {
-            self.lifecycle.leader_commit().unwrap_or_default() // The stored membership may be that of an earlier replica.
+            self.lifecycle.leader_reported_index().unwrap_or_default() // The stored membership may be that of an earlier replica.
         } else {
             self.membership.index
         };
@@ -314,7 +314,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             // The transport needs the node's address before the change is applied. `learned` passes the address to it.
             self.effects().learned.push((request.node, address));
-            self.record_barrier_state(request.node, lacks_barrier);
+            self.note_lacks_barrier(request.node, lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
@@ -394,10 +394,10 @@ impl Group {
             }
             return Ok(Some(match member.role {
                 MemberRole::Voter | MemberRole::Learner => {
-                    self.record_join_request(request); // The snapshot transfer is the learner's first round of catching up.
+                    self.note_join_request(request); // The snapshot transfer is the learner's first round of catching up.
                     Change::Learner(node)
                 }
-                MemberRole::Witness if self.is_repeated_request(request) => Change::Witness(node),
+                MemberRole::Witness if self.note_and_check_repeat(request) => Change::Witness(node),
                 MemberRole::Witness => return Ok(None),
             }));
         };
@@ -407,7 +407,7 @@ impl Group {
             // The first request never removes it. The sender gets the membership in response, checks that no second process with
             // its node id runs at the recorded address, and only then repeats the request.
             let may_remove =
-                self.is_repeated_request(request) && !self.has_responded_recently(node);
+                self.note_and_check_repeat(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
         }
         if present.role == member.role {
@@ -416,7 +416,7 @@ impl Group {
         }
         match (present.role, member.role) {
             (MemberRole::Learner, MemberRole::Voter) => Ok(self
-                .record_and_check_caught_up(request)
+                .note_and_check_caught_up(request)
                 .then_some(Change::Voter(node))),
             _ => Err(JoinRefusal::OtherRole),
         }
@@ -438,8 +438,8 @@ impl Group {
     ///
     /// The previous request must be at most two election timeouts old, and the learner must have all entries that were committed
     /// then. A voter that is far behind would slow down commits.
-    fn record_and_check_caught_up(&mut self, request: &JoinRequest) -> bool {
-        let previous = self.record_join_request(request);
+    fn note_and_check_caught_up(&mut self, request: &JoinRequest) -> bool {
+        let previous = self.note_join_request(request);
         let timeout_ticks = u64::from(2 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -459,14 +459,14 @@ impl Group {
     /// 1. The witness's request is delayed, for example in a paused process.
     /// 2. The caller cancels the join, and the replica is deleted.
     /// 3. The request arrives, and the group depends on a voter that does not exist.
-    fn is_repeated_request(&mut self, request: &JoinRequest) -> bool {
-        let previous = self.record_join_request(request);
+    fn note_and_check_repeat(&mut self, request: &JoinRequest) -> bool {
+        let previous = self.note_join_request(request);
         let timeout_ticks = u64::from(4 * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
         let interval = previous.map(|round| leader.ticks - round.tick);
-        interval.is_some_and(|interval| (REPEAT_TICKS..=timeout_ticks).contains(&interval))
+        interval.is_some_and(|interval| (MIN_REPEAT_TICKS..=timeout_ticks).contains(&interval))
     }
 
     /// Returns the node whose former incarnation this leader is removing, and that node's new incarnation. The caller can then use
@@ -488,12 +488,12 @@ impl Group {
             && let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)
         {
-            round.tick = round.tick.min(leader.ticks.saturating_sub(REPEAT_TICKS));
+            round.tick = round.tick.min(leader.ticks.saturating_sub(MIN_REPEAT_TICKS));
         }
     }
 
     /// Records a join request, and returns the record of the previous request from the same incarnation.
-    fn record_join_request(&mut self, request: &JoinRequest) -> Option<JoinRound> {
+    fn note_join_request(&mut self, request: &JoinRequest) -> Option<JoinRound> {
         let target = self.log.commit();
         let Role::Leader(leader) = &mut self.role else {
             return None;
@@ -510,7 +510,7 @@ impl Group {
     }
 
     /// Records whether a node still lacks its barrier. Nothing is recorded for its first request, which never adds a witness.
-    fn record_barrier_state(&mut self, node: NodeId, lacks_barrier: bool) {
+    fn note_lacks_barrier(&mut self, node: NodeId, lacks_barrier: bool) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)
         {
@@ -520,7 +520,7 @@ impl Group {
 
     /// Ends the join, because the leader has refused the requested role or address.
     pub(in crate::raft) fn on_join_refused(&mut self, reason: JoinRefusal) {
-        if self.wants_to_join() {
+        if self.is_join_pending() {
             self.lifecycle.set_membership_goal(None);
             self.effects().join_refused = Some(reason);
         }

@@ -37,9 +37,9 @@ pub(crate) const MAX_MARKS: usize = 256;
 pub(crate) struct Mark {
     pub term: Term,
     /// The index of the leader's first entry.
-    pub first: Index,
-    /// The term of the entry before `first`. The log has no entry of a term between `previous` and `term`.
-    pub previous: Term,
+    pub first_index: Index,
+    /// The term of the entry before `first_index`. The log has no entry of a term between `previous_term` and `term`.
+    pub previous_term: Term,
     /// The number that the leader has drawn.
     pub random: u32,
 }
@@ -47,8 +47,8 @@ pub(crate) struct Mark {
 impl Mark {
     /// Whether a log with this mark cannot have an entry with this index and term. Terms in a log never decrease.
     fn rules_out(self, index: Index, term: Term) -> bool {
-        if index < self.first {
-            term > self.previous
+        if index < self.first_index {
+            term > self.previous_term
         } else {
             term < self.term
         }
@@ -70,7 +70,7 @@ impl Lineage {
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
-            log.term(mark.first) == Some(mark.term)
+            log.term(mark.first_index) == Some(mark.term)
                 || committed.is_some_and(|committed| mark.term <= committed.term)
         };
         Self {
@@ -90,15 +90,15 @@ impl Lineage {
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
-            let is_committed = marks[MAX_MARKS / 2].first <= commit;
+            let is_committed = marks[MAX_MARKS / 2].first_index <= commit;
             marks.remove(if is_committed {
-                self.pinned_marks()
+                self.pinned_mark_count()
             } else {
                 MAX_MARKS - 1
             });
         }
         marks.push(mark);
-        let founding = (mark.first == Index(1)).then_some(mark.random);
+        let founding = (mark.first_index == Index(1)).then_some(mark.random);
         Self {
             founding: founding.or(self.founding),
             marks: marks.into(),
@@ -110,9 +110,9 @@ impl Lineage {
     /// `replicated` is the highest index that all members have.
     pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
         let may_prune =
-            self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
+            self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first_index <= replicated;
         may_prune.then(|| {
-            let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_marks());
+            let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_mark_count());
             marks.drain(pinned..pinned + self.marks.len() - RETAINED_MARKS);
             Self {
                 founding: self.founding,
@@ -127,7 +127,7 @@ impl Lineage {
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
     /// 3. The replica mistakes its own group for a second founding.
-    fn pinned_marks(&self) -> usize {
+    fn pinned_mark_count(&self) -> usize {
         usize::from(self.founding.is_none())
     }
 
@@ -141,7 +141,7 @@ impl Lineage {
     }
 
     /// Returns whether both logs begin with the same entry, or `None` if either founding is unknown.
-    pub(in crate::raft) fn has_founding_of(&self, other: &Self) -> Option<bool> {
+    pub(in crate::raft) fn has_same_founding(&self, other: &Self) -> Option<bool> {
         Some(self.founding? == other.founding?)
     }
 
@@ -197,7 +197,7 @@ impl HistorySummary {
         let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
         other.lineage.mark_of(term).is_some()
             && later.len() >= RETAINED_MARKS / 2
-            && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
+            && (self.lineage.mark_of(term).is_none() || later[0].previous_term != term)
     }
 
     /// Returns this summary with `leads` set if its log would win the vote of `other` (Raft §5.4.1).
@@ -215,7 +215,7 @@ impl HistorySummary {
     /// Only this log's committed entries count, unless it is a current leader's. A leader has all committed entries (Raft §5.4).
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
-        let first_entries = marks.map(|mark| (mark.first, mark.term));
+        let first_entries = marks.map(|mark| (mark.first_index, mark.term));
         let committed = first_entries.filter(|(first, _)| *first <= other.commit.0);
         let mut committed = committed.chain([other.commit]);
         committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
@@ -224,7 +224,7 @@ impl HistorySummary {
     /// Returns the marks that can prove a conflict: those of committed entries, or all marks if the replica leads.
     fn conclusive_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
-        marks.filter(|mark| self.leads || mark.first <= self.commit.0)
+        marks.filter(|mark| self.leads || mark.first_index <= self.commit.0)
     }
 }
 
@@ -285,7 +285,7 @@ impl Evidence<'_> {
     /// decide.
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
-        own.has_founding_of(other).unwrap_or_else(|| {
+        own.has_same_founding(other).unwrap_or_else(|| {
             let marks = &self.quarantined_lineage.unwrap_or(own).marks;
             let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
             let shares_incarnation = !self

@@ -30,7 +30,7 @@ impl Group {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
             && self.limits.election_priority == 0
-            && self.transferred_in == Term::ZERO
+            && self.transferred_away_in == Term::ZERO
     }
 
     /// Whether the node is this group's preferred leader.
@@ -40,12 +40,12 @@ impl Group {
 
     /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
     pub(crate) fn clear_transfer_record(&mut self) {
-        self.transferred_in = Term::ZERO;
+        self.transferred_away_in = Term::ZERO;
     }
 
     /// Whether this replica has transferred the leadership away since its start, or since [`Self::clear_transfer_record`].
     pub(crate) fn has_transferred_leadership(&self) -> bool {
-        self.transferred_in != Term::ZERO
+        self.transferred_away_in != Term::ZERO
     }
 
     /// Offers the leadership to a random voter. No offer is made while a voter is unreachable, because an uneven distribution of

@@ -79,7 +79,7 @@ impl Group {
     ///
     /// A quarantined replica may have left and rejoined before, and forgotten that. A lagging peer could report that earlier
     /// removal. The barrier lies after any such rejoin, so the peer must have applied the log up to the barrier.
-    pub(in crate::raft) fn may_predate_rejoin(&self, applied: Index) -> bool {
+    pub(in crate::raft) fn notice_may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_quarantined() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
 

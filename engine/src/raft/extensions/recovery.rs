@@ -29,7 +29,7 @@ use crate::raft::progress::Progress;
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
 use crate::raft::rpc::Rpc;
-use crate::raft::terms::LAST_TERM;
+use crate::raft::terms::MAX_TERM;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
@@ -142,13 +142,13 @@ impl Group {
             return Err(RecoveryRefusal::Leaving);
         }
         // These checks use the applied membership, so it must include all committed changes.
-        if self.log.has_waiting_conf_change(self.applied_change) {
+        if self.log.has_waiting_conf_change(self.applied_conf_index) {
             return Err(RecoveryRefusal::Changing);
         }
         if basis != self.recovery_basis() {
             return Err(RecoveryRefusal::Changed);
         }
-        if self.hard_state.term >= LAST_TERM {
+        if self.hard_state.term >= MAX_TERM {
             return Err(RecoveryRefusal::LastTerm);
         }
         Ok(())
@@ -243,13 +243,13 @@ impl Group {
         if self.election.elapsed < SURVIVOR_TIMEOUTS * self.limits.election_ticks {
             return self.request_survivor_votes();
         }
-        let nodes = self.missing_votes();
+        let nodes = self.survivors_yet_to_vote();
         tracing::error!(group = %self.id, ?nodes, "the recovery ends, because these survivors do not respond");
         self.become_follower(self.term(), None);
     }
 
     /// Returns the ids of the survivors that have not voted yet.
-    fn missing_votes(&self) -> Vec<u32> {
+    fn survivors_yet_to_vote(&self) -> Vec<u32> {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return Vec::new();
         };
@@ -270,7 +270,7 @@ impl Group {
             candidate.votes.insert(from, true);
         }
         if let Some(survivors) = self.survivors().cloned()
-            && self.missing_votes().is_empty()
+            && self.survivors_yet_to_vote().is_empty()
         {
             match self.role {
                 Role::PreCandidate(_) => self.enter_recovery_term(survivors),

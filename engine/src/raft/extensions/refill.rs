@@ -160,7 +160,7 @@ impl Group {
             return Vec::new(); // A skipped change would never be applied.
         }
         let changes = self.log.unapplied_conf_changes();
-        let is_waiting = |index| self.applied_change < index && index <= self.log.commit();
+        let is_waiting = |index| self.applied_conf_index < index && index <= self.log.commit();
         changes
             .filter(|change| is_waiting(change.0))
             .cloned()

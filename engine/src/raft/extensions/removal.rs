@@ -66,7 +66,7 @@ pub(in crate::raft) struct RemovalNotices {
     /// The newest reported membership that lacks this replica.
     newest: Membership,
     /// The peers that have reported `newest`.
-    pub(in crate::raft) reported: BTreeMap<NodeId, PeerLog>,
+    pub(in crate::raft) senders: BTreeMap<NodeId, PeerLog>,
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
     /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
@@ -81,7 +81,7 @@ impl RemovalNotices {
 
     /// Whether any peer has reported a configuration without this replica.
     pub(in crate::raft) fn has_reports(&self) -> bool {
-        !self.reported.is_empty()
+        !self.senders.is_empty()
     }
 
     pub(in crate::raft) fn newest(&self) -> &Membership {
@@ -94,7 +94,7 @@ impl RemovalNotices {
     }
 
     fn has_quorum_of(&self, counts: impl Fn(PeerLog) -> bool) -> bool {
-        let has_reported = |id| self.reported.get(&id).copied().map(&counts);
+        let has_reported = |id| self.senders.get(&id).copied().map(&counts);
         joint_vote(self.newest.configuration().halves(), has_reported) == VoteResult::Won
     }
 }
@@ -113,7 +113,7 @@ impl Group {
             && self.election.leaderless_ticks.is_multiple_of(period);
         // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
         // commit index, and be the only possible leader.
-        let is_exempt = self.is_quarantined() || (self.is_joining() && self.wants_to_join());
+        let is_exempt = self.is_quarantined() || (self.is_joining() && self.is_join_pending());
         // `tick_incarnation_check` is true when it is time to ask whether the group has recorded this node's incarnation.
         if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
             return;
@@ -182,7 +182,7 @@ impl Group {
     ) {
         let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
         // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
-        if !is_known && !self.shows_bootstrap_before_wipe(membership) {
+        if !is_known && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
         // A report from before a quorum recovery is ignored, except by a wiped replica. That has no data to lose, and its own term
@@ -212,16 +212,16 @@ impl Group {
         let replaces_old_incarnation =
             is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         let is_joining_again =
-            self.wants_to_join() && !self.is_quarantined() && !replaces_old_incarnation;
+            self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
         // The sender may not have applied this replica's addition yet.
         let sender_is_behind = self.is_joining()
             && !replaces_old_incarnation
-            && Some(applied) < self.lifecycle.leader_commit();
+            && Some(applied) < self.lifecycle.leader_reported_index();
         if is_outdated
             || sender_is_behind
             || !lacks_this_replica
             || is_joining_again
-            || self.may_predate_rejoin(applied)
+            || self.notice_may_predate_rejoin(applied)
         {
             return;
         }
@@ -240,15 +240,15 @@ impl Group {
         }
         self.learn_addresses(membership);
         let removal_notices = self.lifecycle.removal_notices_mut();
-        if removal_notices.reported.is_empty() || membership.index > removal_notices.newest.index {
+        if removal_notices.senders.is_empty() || membership.index > removal_notices.newest.index {
             *removal_notices = RemovalNotices {
                 newest: membership.clone(),
-                reported: BTreeMap::from([(from, peer_log)]),
+                senders: BTreeMap::from([(from, peer_log)]),
                 term,
                 ..RemovalNotices::default()
             };
         } else if membership.index == removal_notices.newest.index {
-            removal_notices.reported.insert(from, peer_log);
+            removal_notices.senders.insert(from, peer_log);
             removal_notices.term = removal_notices.term.max(term);
         }
         self.maybe_finish_removal();

@@ -62,8 +62,8 @@ impl Disk {
         disk.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
         let founding = Mark {
             term: Term(1),
-            first: Index(1),
-            previous: Term::ZERO,
+            first_index: Index(1),
+            previous_term: Term::ZERO,
             random: 7,
         };
         disk.membership = disk.membership.with_history_summary(HistorySummary {

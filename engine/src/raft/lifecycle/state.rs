@@ -39,7 +39,7 @@ struct PendingChange {
 struct AwaitingMembership {
     barrier: Barrier,
     /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
-    leader_commit: Option<Index>,
+    leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,
 }
@@ -71,7 +71,7 @@ impl Lifecycle {
         assert!(self.stop().is_none(), "a stopped replica stays stopped");
         let awaiting = AwaitingMembership {
             barrier,
-            leader_commit: None,
+            leader_reported_index: None,
             quarantine,
         };
         self.change(|pending| {
@@ -98,7 +98,7 @@ impl Lifecycle {
     /// Records an index that a leader has reported to a joining replica.
     pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
-            awaiting.leader_commit = Some(index).max(awaiting.leader_commit);
+            awaiting.leader_reported_index = Some(index).max(awaiting.leader_reported_index);
         }
     }
 
@@ -140,8 +140,8 @@ impl Lifecycle {
         self.awaiting().is_none()
     }
 
-    pub(in crate::raft) fn leader_commit(&self) -> Option<Index> {
-        self.awaiting()?.leader_commit
+    pub(in crate::raft) fn leader_reported_index(&self) -> Option<Index> {
+        self.awaiting()?.leader_reported_index
     }
 
     pub(in crate::raft) fn barrier(&self) -> Option<&Barrier> {

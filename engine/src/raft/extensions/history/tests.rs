@@ -26,12 +26,12 @@ fn imported(recorded: u32, random: u32, leaders: u64) -> Membership {
     let add = |lineage: Lineage, term| {
         let mark = Mark {
             term: Term(term),
-            first: Index(10 * term),
-            previous: Term(term - 1),
+            first_index: Index(10 * term),
+            previous_term: Term(term - 1),
             random,
         };
-        let lineage = lineage.with_new_mark(mark, mark.first.prev());
-        lineage.pruned(mark.first).unwrap_or(lineage)
+        let lineage = lineage.with_new_mark(mark, mark.first_index.prev());
+        lineage.pruned(mark.first_index).unwrap_or(lineage)
     };
     let mut membership = Membership::new([(id(1), voter.clone()), (id(2), voter)].into());
     membership.incarnations = [(id(recorded), recorded.into())].into();

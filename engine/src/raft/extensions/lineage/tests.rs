@@ -5,8 +5,8 @@ fn summary(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> HistorySummary {
     let add = |lineage: Lineage, &(term, first, random): &(u64, u64, u32)| {
         let mark = Mark {
             term: Term(term),
-            first: Index(first),
-            previous: lineage.marks.last().map_or(Term::ZERO, |mark| mark.term),
+            first_index: Index(first),
+            previous_term: lineage.marks.last().map_or(Term::ZERO, |mark| mark.term),
             random,
         };
         lineage.with_new_mark(mark, Index(commit.0))
