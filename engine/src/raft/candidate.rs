@@ -73,7 +73,7 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.group_has_other_incarnation() // the group knows this node with another data directory, so its disk was replaced or wiped
+            && !self.group_has_other_incarnation() // this node's disk was wiped or replaced
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_conf_index)
@@ -247,7 +247,7 @@ impl Group {
     /// Counts a granted pre-vote, which has the term of the planned election: one above the current term.
     pub(super) fn on_pre_vote_granted(&mut self, from: NodeId, term: Term) {
         if term == self.hard_state.term.next() {
-            self.on_pre_vote_response(from, true);
+            self.on_pre_vote_response(from, /* granted */ true);
         }
     }
 

@@ -305,8 +305,11 @@ impl Membership {
         if self.joint.is_some() {
             return Err(ChangeError::AlreadyJoint);
         }
-        let voters = self.members.iter().filter(|(_, m)| m.role.votes());
-        let outgoing: BTreeMap<_, _> = voters.map(|(&id, m)| (id, m.clone())).collect();
+        let voters = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.role.votes());
+        let outgoing: BTreeMap<_, _> = voters.map(|(&id, member)| (id, member.clone())).collect();
         if outgoing.is_empty() {
             return Err(ChangeError::NothingToLeave);
         }
@@ -349,7 +352,11 @@ impl Membership {
             self.set_role(step.node(), role, change)?;
         }
         // Witnesses cannot lead, so a group needs a voter with data.
-        if !self.members.values().any(|m| m.role == MemberRole::Voter) {
+        if !self
+            .members
+            .values()
+            .any(|member| member.role == MemberRole::Voter)
+        {
             return Err(ChangeError::NoVoter);
         }
         match self.members.len() {

@@ -58,8 +58,8 @@ impl Group {
         }
         let last = blocks.last().map_or(prev_index, Block::last);
         let previous_match = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
-        let has_changed = self.log.commit_to(commit.min(last));
-        if has_changed && has_space && blocks.is_empty() && previous_match == self.matched {
+        let has_new_commit = self.log.commit_to(commit.min(last));
+        if has_new_commit && has_space && blocks.is_empty() && previous_match == self.matched {
             return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
         }
         if self.would_remove_last_voter_with_state(last) {
@@ -89,14 +89,14 @@ impl Group {
 
     /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
     fn is_well_formed(&self, prev_index: Index, prev_term: Term, blocks: &[Block]) -> bool {
-        let mut end = (prev_index, prev_term);
+        let (mut last_index, mut last_term) = (prev_index, prev_term);
         let is_contiguous = prev_index.0 < u64::MAX / 2
             && blocks.iter().all(|block| {
-                let is_next = block.first() == end.0.next() && block.term() >= end.1;
-                end = (block.last(), block.term());
+                let is_next = block.first() == last_index.next() && block.term() >= last_term;
+                (last_index, last_term) = (block.last(), block.term());
                 is_next
             });
-        if !is_contiguous || end.1 > self.hard_state.term {
+        if !is_contiguous || last_term > self.hard_state.term {
             tracing::warn!(group = %self.id, %prev_index, "ignored an append with a gap or a future term");
             return false;
         }
@@ -126,9 +126,9 @@ impl Group {
             return;
         }
         self.lifecycle.record_leader_index_if_joining(Index::ZERO); // zero records only that a leader has made contact
-        let end = self.heartbeat_commit_limit();
-        self.log.commit_to(commit.min(end));
-        if commit > end && !self.is_own_incarnation_recorded() {
+        let commit_limit = self.heartbeat_commit_limit();
+        self.log.commit_to(commit.min(commit_limit));
+        if commit > commit_limit && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last); // the leader sees an index below its match index, and responds with an append
         }
@@ -168,7 +168,8 @@ impl Group {
     /// Accepts `from` as the leader of the current term, and resets the election timer.
     /// Returns false if the term has another leader.
     pub(super) fn follow(&mut self, from: NodeId) -> bool {
-        if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|l| l != from) {
+        if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|leader| leader != from)
+        {
             tracing::error!(group = %self.id, %from, "a second leader in one term: ignored");
             return false;
         }

@@ -112,7 +112,11 @@ impl Leader {
 
     /// Releases the reservations of the proposals up to `applied`.
     pub(super) fn release_reservations(&mut self, applied: Index) {
-        while let Some(&(_, bytes)) = self.reservations.front().filter(|r| r.0 <= applied) {
+        while let Some(&(_, bytes)) = self
+            .reservations
+            .front()
+            .filter(|(index, _)| *index <= applied)
+        {
             self.reservations.pop_front();
             self.reserved_bytes -= bytes;
         }
@@ -195,9 +199,8 @@ impl Group {
         );
         assert_eq!(self.vote(), Some(self.node), "a leader has its own vote");
         let last = self.log.last();
-        let peers = self.configuration.all().into_iter();
-        let peers = peers.filter(|&id| id != self.node);
-        let peers: Vec<NodeId> = peers.collect();
+        let mut peers = self.configuration.all();
+        peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
@@ -249,8 +252,7 @@ impl Group {
         }
     }
 
-    /// Scans the log for configuration changes after a restart, if this replica needs to know them. Until then, the kind of each
-    /// stored entry (command or configuration change) is unknown.
+    /// Scans the log for configuration changes after a restart, if this replica needs to know them.
     ///
     /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need the scan too:
     ///
@@ -378,16 +380,16 @@ impl Group {
             return false;
         };
         let node = self.node;
-        let active = |id| {
+        let is_active = |id| {
             let peer = leader.peers.get(&id);
             let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_leaving(id)));
-            Some(id == node || peer.is_some_and(|p| p.recent_active))
+            Some(id == node || peer.is_some_and(|peer| peer.recent_active))
         };
-        let live = joint_vote(self.configuration.halves(), active) == VoteResult::Won;
+        let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
         for (_, peer) in &mut leader.peers {
             peer.recent_active = false;
         }
-        live
+        has_quorum
     }
 
     /// Sends a round of heartbeats. Each commit index is capped at the peer's match index, beyond which the logs may differ.
@@ -417,7 +419,7 @@ impl Group {
     /// Records that the peer is alive, and counts its response for the pending reads.
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
         if self.is_quiesced() {
-            return; // the group is quiesced, so the response is late; the peer gets a new heartbeat when the group wakes
+            return; // a late response: the peer gets a new heartbeat when the group wakes
         }
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {

@@ -8,8 +8,8 @@
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
 //! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
 //!
-//! A restart reads only the terms of the stored entries, so their **kinds** (command or configuration change) are unknown at first.
-//! [`RaftLog::scan_for_conf_changes`] scans those entries to find the pending configuration changes.
+//! A restart reads only the terms of the stored entries, so any of them may be a configuration change. These entries are
+//! **unscanned** until [`RaftLog::scan_for_conf_changes`] has read them, or they are applied.
 //!
 //! # Invariants
 //!
@@ -96,9 +96,9 @@ pub struct RaftLog {
     apply_rule: ApplyRule,
     /// The last index and the size of each batch that is queued for the state machine.
     apply_batches: SmallQueue<(Index, usize)>,
-    /// The unapplied configuration changes, except for those in the `unscanned` range.
+    /// The unapplied configuration changes, except for those in unscanned entries.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The range `start < index <= end` of entries from before the restart that were not scanned for configuration changes yet.
+    /// The range `start < index <= end` of the unscanned entries.
     unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
@@ -115,8 +115,11 @@ impl RaftLog {
         cache_limit: usize,
         apply_rule: ApplyRule,
     ) -> Self {
-        // Each element of `stored.terms` is the first index, the last index and the term of a run of entries.
-        let last = stored.terms.last().map_or(stored.compacted.0, |t| t.1);
+        let (compacted_index, _) = stored.compacted;
+        let last = stored
+            .terms
+            .last()
+            .map_or(compacted_index, |&(_, last, _)| last);
         assert!(
             applied <= last,
             "applied {applied} beyond the durable log's end {last}"
@@ -126,15 +129,19 @@ impl RaftLog {
             .commit
             .min(last)
             .max(applied)
-            .max(stored.compacted.0);
+            .max(compacted_index);
         Self {
             compacted: stored.compacted,
-            terms: stored.terms.iter().map(|t| (t.0, t.2)).collect(),
+            terms: stored
+                .terms
+                .iter()
+                .map(|&(first, _, term)| (first, term))
+                .collect(),
             last,
             durable: last,
             commit,
-            applying: applied.max(stored.compacted.0),
-            applied: applied.max(stored.compacted.0),
+            applying: applied.max(compacted_index),
+            applied: applied.max(compacted_index),
             cache: Cache::default(),
             cache_limit,
             staged: SmallVec::new(),
@@ -144,7 +151,7 @@ impl RaftLog {
             compact_to: None,
             restart_after: None,
             snapshot: None,
-            state_missing: applied < stored.compacted.0,
+            state_missing: applied < compacted_index,
             is_halted: false,
             unreadable: Index::ZERO,
             apply_rule,
@@ -167,7 +174,9 @@ impl RaftLog {
 
     /// Returns the term of the last entry.
     pub fn last_term(&self) -> Term {
-        self.terms.back().map_or(self.compacted.1, |t| t.1)
+        self.terms
+            .back()
+            .map_or(self.compacted.1, |&(_, term)| term)
     }
 
     /// Returns the index up to which the log is on stable storage.
@@ -198,8 +207,9 @@ impl RaftLog {
         if index < self.compacted.0 || index > self.last {
             return None;
         }
-        let run = self.terms.partition_point(|t| t.0 <= index);
-        Some(self.terms[run - 1].1)
+        let run = self.terms.partition_point(|&(first, _)| first <= index);
+        let (_, term) = self.terms[run - 1];
+        Some(term)
     }
 
     /// Returns the highest index up to `index` whose term is at most `term`.
@@ -208,9 +218,10 @@ impl RaftLog {
     /// term at a time (Raft §5.3).
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
-        while at > self.compacted.0 && self.term(at).is_some_and(|t| t > term) {
-            let run = self.terms.partition_point(|t| t.0 <= at);
-            at = self.terms[run - 1].0.prev();
+        while at > self.compacted.0 && self.term(at).is_some_and(|own| own > term) {
+            let run = self.terms.partition_point(|&(first, _)| first <= at);
+            let (first, _) = self.terms[run - 1];
+            at = first.prev();
         }
         at
     }
@@ -258,7 +269,7 @@ impl RaftLog {
         if first_truncated.is_some() {
             self.truncate(from);
         }
-        for block in blocks.iter().filter(|b| b.last() >= from) {
+        for block in blocks.iter().filter(|block| block.last() >= from) {
             let new = block.slice(block.first().max(from), block.last());
             self.record_term(new.first(), new.term());
             self.last = new.last();
@@ -272,7 +283,9 @@ impl RaftLog {
         let differs = |(index, term): (Index, Term)| {
             index <= self.commit && self.term(index).is_some_and(|own| own != term)
         };
-        let committed = blocks.iter().take_while(|it| it.first() <= self.commit);
+        let committed = blocks
+            .iter()
+            .take_while(|block| block.first() <= self.commit);
         let ends = committed.map(|block| (block.last().min(self.commit), block.term()));
         std::iter::once(prev).chain(ends).any(differs)
     }
@@ -298,18 +311,18 @@ impl RaftLog {
         ); // Raft §5.4
         self.last = from.prev();
         self.durable = self.durable.min(self.last);
-        while self.terms.back().is_some_and(|t| t.0 >= from) {
+        while self.terms.back().is_some_and(|run| run.0 >= from) {
             self.terms.pop_back();
         }
         self.rewrites += 1;
         self.cache.truncate(from);
         self.unwritten = blocks_before(&self.unwritten, from);
-        self.conf_changes.retain(|change| change.0 < from);
+        self.conf_changes.retain(|(index, _)| *index < from);
         if from <= self.unreadable {
             self.unreadable = Index::ZERO;
         }
         self.unscanned.1 = self.unscanned.1.min(self.last);
-        self.truncate_from = Some(self.truncate_from.map_or(from, |t| t.min(from)));
+        self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 
     /// Starts a new run in `terms` if the entry at `index` begins a term.
@@ -352,7 +365,7 @@ impl RaftLog {
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
-            || changes.any(|change| in_force < change.0 && change.0 <= self.commit)
+            || changes.any(|&(index, _)| in_force < index && index <= self.commit)
     }
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
@@ -380,9 +393,11 @@ impl RaftLog {
             let Some(last) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the driver calls again when it completes
             };
-            for change in blocks.iter().flat_map(changes_in) {
-                let at = self.conf_changes.partition_point(|c| c.0 < change.0);
-                self.conf_changes.insert(at, change);
+            for (index, change) in blocks.iter().flat_map(changes_in) {
+                let at = self
+                    .conf_changes
+                    .partition_point(|(known, _)| *known < index);
+                self.conf_changes.insert(at, (index, change));
             }
             self.unscanned.0 = last;
         }
@@ -392,7 +407,9 @@ impl RaftLog {
     /// Returns the known configuration changes that are not applied yet.
     pub fn unapplied_conf_changes(&self) -> impl Iterator<Item = &(Index, ConfChange)> {
         let applied = self.applied;
-        self.conf_changes.iter().filter(move |c| c.0 > applied)
+        self.conf_changes
+            .iter()
+            .filter(move |(index, _)| *index > applied)
     }
 
     /// Whether the unapplied entries may include a configuration change, committed or not.
@@ -404,7 +421,7 @@ impl RaftLog {
     pub fn last_conf_change(&self) -> Index {
         self.conf_changes
             .back()
-            .map_or(Index::ZERO, |change| change.0)
+            .map_or(Index::ZERO, |(index, _)| *index)
     }
 
     /// Discards the whole log, and continues after a snapshot (Raft §7). The log must not hold the snapshot's last entry.
@@ -446,7 +463,11 @@ impl RaftLog {
         if self.unreadable <= index {
             self.unreadable = Index::ZERO;
         }
-        while self.terms.get(1).is_some_and(|run| run.0 <= index.next()) {
+        while self
+            .terms
+            .get(1)
+            .is_some_and(|&(first, _)| first <= index.next())
+        {
             self.terms.pop_front();
         }
         if self.last == index {
@@ -541,9 +562,16 @@ fn changes_in(block: &Block) -> Vec<(Index, ConfChange)> {
     if !block.has_conf_change() {
         return Vec::new();
     }
-    let changes = block.entries().filter(|e| e.kind == EntryKind::ConfChange);
+    let changes = block
+        .entries()
+        .filter(|entry| entry.kind == EntryKind::ConfChange);
     // A change that fails to decode has no effect, but still counts as pending.
-    let changes = changes.map(|e| (e.index, ConfChange::decode(&e.payload).unwrap_or_default()));
+    let changes = changes.map(|entry| {
+        (
+            entry.index,
+            ConfChange::decode(&entry.payload).unwrap_or_default(),
+        )
+    });
     changes.collect()
 }
 

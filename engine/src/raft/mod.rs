@@ -219,12 +219,12 @@ impl Group {
             is_witness,
             mut membership,
         } = description;
-        // A joining replica has learned a committed index from its group, its *barrier*, and waits for a snapshot that covers it.
-        // `Standing::Lost` is the stored mark of a quarantined replica.
-        let barrier = membership.stored_barrier();
+        // A joining replica asks its group for a committed index, its *barrier*, and waits for a snapshot that covers it.
+        let stored_barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
+        // A replica whose disk may have lost votes or entries is *quarantined*. That includes one with an implausible term.
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
@@ -234,7 +234,7 @@ impl Group {
                 Some(Quarantine::default()),
             );
         } else if standing == Standing::Joining {
-            lifecycle.await_membership(Barrier::new(rng.random(), barrier), None);
+            lifecycle.await_membership(Barrier::new(rng.random(), stored_barrier), None);
         }
         if lifecycle.is_member() {
             // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
@@ -375,7 +375,7 @@ impl Group {
     /// Returns the work that all steps since the last call have caused. `source` supplies stored entries and snapshots.
     pub fn take_effects(&mut self, source: &mut dyn Source) -> Effects {
         self.take_effects_buffer(source)
-            .map_or_else(Effects::default, |all| *all)
+            .map_or_else(Effects::default, |effects| *effects)
     }
 
     /// Takes `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
@@ -484,8 +484,7 @@ impl Group {
 
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
-        // After a restart, any entry that was neither scanned nor applied may be a configuration change: its kind is unknown.
-        // A leader commits nothing while such entries exist.
+        // After a restart, a leader commits nothing until each stored entry is applied or scanned for a configuration change.
         let had_unscanned_entries = self.log.has_unscanned_entries();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
@@ -496,7 +495,7 @@ impl Group {
             leader.release_reservations(index);
         }
         if had_unscanned_entries {
-            self.maybe_commit(); // the entries of unknown kind may all be applied now
+            self.maybe_commit(); // the unscanned entries may all be applied now
         }
         self.maybe_leave_joint();
         self.add_wiped_node_again(); // a node whose disk was wiped is removed first, and that change may be applied now

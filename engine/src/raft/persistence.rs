@@ -42,11 +42,11 @@ impl Group {
             ..self.hard_state
         };
         let own_vote = self.take_own_vote();
-        let has_install = (self.effects.as_ref()).is_some_and(|all| all.install.is_some());
+        let has_install = (self.effects.as_ref()).is_some_and(|effects| effects.install.is_some());
         // A candidate's own vote and an installed snapshot always need a write, whose completion triggers the next step.
         let is_needed = own_vote.is_some() || has_install;
-        if !self.log.has_unwritten() && with_written_commit == self.writes.hard_state && !is_needed
-        {
+        let has_new_term_or_vote = with_written_commit != self.writes.hard_state;
+        if !self.log.has_unwritten() && !has_new_term_or_vote && !is_needed {
             return;
         }
         let mut write = GroupWrite::new(self.id);
@@ -74,7 +74,7 @@ impl Group {
             .writes
             .pending
             .front()
-            .is_some_and(|w| w.number <= number)
+            .is_some_and(|write| write.number <= number)
         {
             let write = self.writes.pending.pop_front().expect("looked at");
             self.log.on_durable(write.last);

@@ -328,7 +328,11 @@ impl Progress {
                 self.become_replicate();
             }
             ProgressState::Replicate if has_changed => {
-                while self.inflight.front().is_some_and(|append| append.0 <= last) {
+                while self
+                    .inflight
+                    .front()
+                    .is_some_and(|&(append_last, _)| append_last <= last)
+                {
                     self.pop_inflight();
                 }
             }

@@ -15,6 +15,8 @@ use crate::block::EntryKind;
 use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
+/// The request number of a change that the replica proposes by itself. No client waits for its outcome.
+pub(super) const NO_REQUEST: u64 = 0;
 /// The maximum number of proposals in one response. It limits the work that a faulty peer can cause with a huge count.
 const MAX_PROPOSALS_PER_RESPONSE: u32 = 1 << 16;
 /// The overhead that is counted for each forwarded proposal, so that the size limit also splits a batch of tiny ones.
@@ -35,7 +37,8 @@ impl Group {
         let bytes = payload.len() + FORWARDED_OVERHEAD_BYTES;
         let max_bytes = self.limits.append_bytes;
         let effects = self.effects.as_mut();
-        if let Some(last) = effects.and_then(|all| all.send.last_mut())
+        // The command joins the last queued message, if that forwards the preceding request to the same leader and has room.
+        if let Some(last) = effects.and_then(|effects| effects.send.last_mut())
             && let Message::Propose {
                 first_request,
                 payloads,
@@ -201,14 +204,14 @@ impl Group {
         if let Ok(index) = outcome {
             self.lifecycle.record_leader_index_if_joining(index);
         }
-        for i in 0..u64::from(count) {
-            let Some(request) = first_request.checked_add(i) else {
+        for offset in 0..u64::from(count) {
+            let Some(request) = first_request.checked_add(offset) else {
                 return;
             };
             let outcome = match outcome {
                 Ok(first) => ProposalOutcome::Appended {
                     request,
-                    index: Index(first.0.saturating_add(i)),
+                    index: Index(first.0.saturating_add(offset)),
                     term,
                 },
                 Err(reason) => ProposalOutcome::Refused { request, reason },
@@ -250,9 +253,8 @@ impl Group {
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
             return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }
-        // After a restart, the log must be scanned for configuration changes. Until then, the kinds of its entries are unknown.
         if self.log.has_unscanned_entries() {
-            return Err(Refusal::NoLeader); // an unscanned entry may remove this leader
+            return Err(Refusal::NoLeader); // an entry from before the restart may remove this leader
         }
         // The proposal is refused if the unapplied proposals would exceed their size limit.
         leader.reserve_bytes(

@@ -45,8 +45,8 @@ pub fn joint_index(
 ) -> Option<Index> {
     let [incoming, outgoing] = halves.map(|half| majority_index(half, &matched));
     match (incoming, outgoing) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
+        (Some(incoming), Some(outgoing)) => Some(incoming.min(outgoing)),
+        _ => incoming.or(outgoing),
     }
 }
 

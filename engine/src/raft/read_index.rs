@@ -120,7 +120,7 @@ impl ReadRounds {
 
     /// Records the send time of the last round for the lease, and drops the records older than `keep_ticks`.
     pub fn note_time(&mut self, now: Moment, keep_ticks: u32) {
-        let is_old = |sent: &(u64, Moment)| sent.1.after(keep_ticks) <= now;
+        let is_old = |(_, sent_at): &(u64, Moment)| sent_at.after(keep_ticks) <= now;
         while self.sent_at.front().is_some_and(is_old) {
             self.sent_at.pop_front();
         }
@@ -285,9 +285,9 @@ impl Group {
         }
         let confirmed = self.confirmed_round();
         let sent_at = leader.reads.sent_at.iter().find(|sent| sent.0 == confirmed);
-        let length = self.limits.election_ticks.saturating_sub(drift_ticks);
+        let lease_ticks = self.limits.election_ticks.saturating_sub(drift_ticks);
         self.driver.now != Moment::UNKNOWN
-            && sent_at.is_some_and(|sent| self.driver.now < sent.1.after(length))
+            && sent_at.is_some_and(|sent| self.driver.now < sent.1.after(lease_ticks))
     }
 
     /// Returns the newest round that a quorum has echoed.

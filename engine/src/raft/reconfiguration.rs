@@ -1,6 +1,7 @@
 //! Membership changes (thesis ch. 4): when a leader may append one, and what a replica does when it applies one.
 //!
-//! [`super::conf_change`] defines the changes, and explains why they take effect when they are applied.
+//! A leader checks a change (`change_refusal`), and appends it. The change is *pending* until it is applied. Each replica then adopts
+//! the new membership (`set_membership`). [`super::conf_change`] defines the changes, and explains why they take effect that late.
 
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ impl Group {
         let payload = self.with_own_incarnation(change).encode();
         let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);
-        let loses_vote = next.is_ok_and(|m| !m.configuration().votes(self.node));
+        let loses_vote = next.is_ok_and(|next| !next.configuration().votes(self.node));
         if let Role::Leader(leader) = &mut self.role {
             leader.pending_conf_change = index;
             leader.is_leaving = loses_vote && self.limits.on_removal == OnRemoval::StepDown;
@@ -123,10 +124,13 @@ impl Group {
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
-        (self.limits.check_quorum
+        if self.limits.check_quorum
             && !change.changes.is_empty()
-            && !self.has_available_quorum(&next))
-        .then_some("too few of those who would vote then are reachable and up to date")
+            && !self.has_available_quorum(&next)
+        {
+            return Some("too few of those who would vote then are reachable and up to date");
+        }
+        None
     }
 
     /// Whether a learner is unreachable, or too far behind to be promoted (thesis §4.2.1). Without this check:
@@ -136,7 +140,7 @@ impl Group {
     /// 3. The group loses its quorum, which it would have kept with three voters.
     fn is_lagging_learner(&self, id: NodeId) -> bool {
         let is_learner =
-            self.membership.members.get(&id).map(|m| m.role) == Some(MemberRole::Learner);
+            self.membership.members.get(&id).map(|member| member.role) == Some(MemberRole::Learner);
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -159,9 +163,8 @@ impl Group {
         let is_available = |id: NodeId| match (leader.peers.get(&id), leader.join_rounds.get(&id)) {
             _ if id == self.node => true,
             (Some(peer), _) => {
-                let holds_log =
-                    // The peer has the log if it is a voter already, or has nearly caught up.
-                    self.configuration.votes(id) || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
+                let is_voter = self.configuration.votes(id);
+                let holds_log = is_voter || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
                 is_responsive(peer, since) && holds_log
             }
             (None, Some(round)) => round.tick >= since, // the node has asked to join
@@ -183,7 +186,7 @@ impl Group {
     pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
         let mut newest: Option<Membership> = None;
         let changes = self.log.unapplied_conf_changes();
-        let changes = changes.filter(|change| change.0 > self.membership.index);
+        let changes = changes.filter(|(index, _)| *index > self.membership.index);
         changes.filter_map(move |(index, change)| {
             let previous = newest.as_ref().unwrap_or(&self.membership);
             let next = previous.changed(change, *index).ok()?;
@@ -226,16 +229,16 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        let all = self.configuration.all();
-        leader.peers.retain(|id, _| all.contains(id));
+        let members = self.configuration.all();
+        leader.peers.retain(|id, _| members.contains(id));
         leader
             .unrecorded_incarnations
-            .retain(|id, _| all.contains(id));
-        leader.join_rounds.retain(|id, _| all.contains(id));
+            .retain(|id, _| members.contains(id));
+        leader.join_rounds.retain(|id, _| members.contains(id));
         let is_excluded = |id: &NodeId| {
             (leader.survivors.as_ref()).is_some_and(|survivors| !survivors.contains(id))
         };
-        let peers = all.iter().filter(|&&id| id != self.node);
+        let peers = members.iter().filter(|&&id| id != self.node);
         for id in peers.copied().filter(|id| !is_excluded(id)) {
             let joined = || Progress::joined(last).with_added_by(self.membership.index);
             leader.peers.entry(id).or_insert_with(joined);

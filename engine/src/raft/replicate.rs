@@ -6,8 +6,6 @@
 //! Two rules go beyond the paper. A pending configuration change limits the commit index. A witness, which is a voter that stores
 //! only entry headers, receives an entry after the voters with data.
 
-use std::collections::BTreeSet;
-
 use super::effects::Source;
 use super::membership::Configuration;
 use super::message::AppendResponse;
@@ -21,7 +19,7 @@ use crate::types::{Index, NodeId};
 impl Group {
     /// Updates a peer's progress from its response to an append (Raft Figure 2, "Leaders").
     pub(super) fn on_append_response(&mut self, from: NodeId, response: AppendResponse) {
-        let (first, end) = (self.log.first(), self.log.last());
+        let (own_first, own_last) = (self.log.first(), self.log.last());
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -32,7 +30,7 @@ impl Group {
         peer.on_response(leader.ticks);
         match response {
             AppendResponse::Accepted { last } => {
-                if last > end {
+                if last > own_last {
                     tracing::error!(group = %self.id, %from, %last, "accepted what was never sent");
                 } else if last < peer.matched {
                     peer.schedule(Wanted::Append); // an append makes the peer verify its log up to the match index
@@ -40,7 +38,7 @@ impl Group {
                     // The peer has ignored a snapshot. Replication does not restart from index 0: that would need another snapshot,
                     // and a leader whose own state is missing cannot send one.
                     peer.has_declined_snapshot = true;
-                } else if peer.on_accepted(last, first) {
+                } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);
                 }
             }
@@ -58,7 +56,7 @@ impl Group {
                 }
             }
             AppendResponse::NoRoom { last } => {
-                if last > end {
+                if last > own_last {
                     tracing::error!(group = %self.id, %from, %last, "holds what was never sent");
                 } else if peer.on_disk_full(last) {
                     self.on_match_advanced(from);
@@ -73,7 +71,7 @@ impl Group {
 
     /// Handles a higher match index, which may commit entries, free the peer's window, or let a leadership transfer proceed.
     fn on_match_advanced(&mut self, from: NodeId) {
-        let committed = self.maybe_commit();
+        let has_committed = self.maybe_commit();
         let urgent = self.urgent_commit();
         let (last, commit) = (self.log.last(), self.log.commit());
         let Role::Leader(leader) = &mut self.role else {
@@ -83,7 +81,7 @@ impl Group {
             return;
         };
         // A new commit has already scheduled these appends. Otherwise the peer may still wait for an earlier commit index.
-        if !committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
+        if !has_committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
             peer.schedule(Wanted::Append);
         }
         peer.schedule(Wanted::Entries);
@@ -139,9 +137,8 @@ impl Group {
         // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
         let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
         let is_on_all_survivors = recovery_limit == Some(replicated); // all survivors have the entry, so its term does not matter
-        if !(is_current_term || is_on_all_survivors)
-            || !self.log.commit_to(replicated.min(commit_limit))
-        {
+        let may_commit = is_current_term || is_on_all_survivors;
+        if !may_commit || !self.log.commit_to(replicated.min(commit_limit)) {
             return false;
         }
         let urgent = self.urgent_commit();
@@ -190,7 +187,7 @@ impl Group {
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
     ///
-    /// After a restart, any stored entry may be such a change. Nothing commits until the kinds of those entries are known.
+    /// After a restart, any stored entry may be such a change. Nothing commits until those entries have been scanned.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -203,17 +200,14 @@ impl Group {
             return index.prev();
         }
         let halves = self.configuration.halves();
-        if halves
-            .iter()
-            .all(|half| half.iter().all(|&id| next.votes(id)))
-        {
+        let mut voters = halves.into_iter().flatten();
+        if voters.all(|&id| next.votes(id)) {
             return end;
         }
-        let on_remaining_voters =
-            |half: &&BTreeSet<NodeId>| blocking_index(half, |id| next.votes(id), matched);
+        // The highest index that a remaining voter holds in each majority of one half.
         let on_remaining_voters = halves
             .iter()
-            .map(on_remaining_voters)
+            .map(|half| blocking_index(half, |id| next.votes(id), matched))
             .max()
             .unwrap_or_default();
         // The rule of Figure 8 applies to the remaining voters too. Otherwise:
@@ -318,18 +312,17 @@ impl Group {
         let next = self.pending_configuration();
         let configurations = next.iter().map(|(_, next)| next);
         let configurations = configurations.chain([&*self.configuration]);
-        let without_own_vote = configurations.filter(|it| !it.votes(self.node));
-        let end = without_own_vote
-            .map(best_data_voter_match)
-            .min()
-            .unwrap_or_else(|| {
-                let data_voters = leader.peers.iter().filter(|(id, peer)| {
-                    self.configuration.may_lead(**id)
-                        && peer.is_reachable_and_holds(leader.recent_last_indexes[0])
-                });
-                let least = data_voters.map(|(_, peer)| peer.matched).min();
-                least.unwrap_or(self.log.last())
+        let without_own_vote = configurations.filter(|voters| !voters.votes(self.node));
+        let on_a_successor = without_own_vote.map(best_data_voter_match).min();
+        let on_timely_data_voters = || {
+            let [older_last_index, _] = leader.recent_last_indexes;
+            let timely_data_voters = leader.peers.iter().filter(|(id, peer)| {
+                self.configuration.may_lead(**id) && peer.is_reachable_and_holds(older_last_index)
             });
+            let lowest = timely_data_voters.map(|(_, peer)| peer.matched).min();
+            lowest.unwrap_or(self.log.last())
+        };
+        let end = on_a_successor.unwrap_or_else(on_timely_data_voters);
         end.min(self.log.durable())
     }
 
@@ -377,7 +370,7 @@ impl Group {
         if self.configuration.witnesses.contains(&to) {
             blocks = blocks.iter().map(Block::headers_only).collect();
         }
-        let bytes = blocks.iter().map(|b| b.bytes().len()).sum();
+        let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let commit = self.log.commit();
         let last = blocks.last().map(Block::last);
         peer.on_sent(last, bytes, commit, self.limits.window);

@@ -43,7 +43,7 @@ impl Group {
             Role::Follower | Role::Leader(_) => false,
         };
         is_own_vote_due
-            || (self.effects.as_ref()).is_some_and(|all| !all.is_empty())
+            || (self.effects.as_ref()).is_some_and(|effects| !effects.is_empty())
             || state != self.writes.hard_state
             || self.log.has_unwritten()
             || self.log.has_committed(self.limits.apply_bytes)
@@ -52,7 +52,7 @@ impl Group {
     /// Takes the pending results of proposals, and leaves the other effects.
     pub fn take_outcomes(&mut self) -> Vec<ProposalOutcome> {
         let effects = self.effects.as_mut();
-        effects.map_or_else(Vec::new, |all| std::mem::take(&mut all.proposals))
+        effects.map_or_else(Vec::new, |effects| std::mem::take(&mut effects.proposals))
     }
 
     /// Overrides the election timeout until the timer's next reset.
@@ -104,7 +104,7 @@ impl Group {
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|it| it.has_reports())?;
+            .filter(|notices| notices.has_reports())?;
         Some((
             removal_notices.newest().index,
             removal_notices.senders.len(),

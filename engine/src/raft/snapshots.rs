@@ -39,19 +39,19 @@ impl Group {
         let floor = self.log.state_floor(); // the lowest snapshot index from which this log can continue
         // A peer that requests a snapshot needs one that includes the current membership. An older snapshot may date from before
         // that node was removed and added again.
-        let membership_index = self.membership.index;
-        let from = peer
-            .state_missing
-            .map_or(floor, |from| from.max(floor).max(membership_index));
+        let min_index = match peer.state_missing {
+            Some(requested) => requested.max(floor).max(self.membership.index),
+            None => floor,
+        };
         // The peer would refuse a snapshot that omits it, or that disagrees on whether it is a witness.
-        let has_peer = |snapshot: &Snapshot| {
+        let suits_peer = |snapshot: &Snapshot| {
             let configuration = snapshot.membership.configuration();
             configuration.contains(to)
                 && configuration.witnesses.contains(&to)
                     == self.configuration.witnesses.contains(&to)
         };
-        let found = source.snapshot(from).filter(has_peer);
-        let found = found.or_else(|| source.snapshot(from.max(self.membership.index)));
+        let found = source.snapshot(min_index).filter(suits_peer);
+        let found = found.or_else(|| source.snapshot(min_index.max(self.membership.index)));
         let Some(snapshot) = found else {
             tracing::debug!(group = %self.id, %to, "the peer needs a snapshot, but none is available yet");
             return false;
@@ -133,9 +133,9 @@ impl Group {
             && !barrier.is_covered_by(&snapshot)
         {
             // The declined snapshot is recorded, so that the next request asks for a newer one.
-            barrier.declined = barrier
-                .declined
-                .max(barrier.entry.map(|_| (term, snapshot.index)));
+            if barrier.entry.is_some() {
+                barrier.declined = barrier.declined.max(Some((term, snapshot.index)));
+            }
             return self.request_snapshot(from);
         }
         self.install(snapshot);

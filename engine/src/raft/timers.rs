@@ -1,6 +1,8 @@
 //! The tick, and the election timer (Raft §5.2).
 //!
-//! The core has no clock: its driver sends [`Input::Tick`](super::effects::Input::Tick) at a fixed interval.
+//! The core has no clock: its caller, the *driver*, sends [`Input::Tick`](super::effects::Input::Tick) at a fixed interval. A replica
+//! campaigns when it has heard from no leader for a random number of ticks. It campaigns sooner if the transport reports that the
+//! leader's node is down.
 
 use rand::Rng;
 
@@ -31,9 +33,6 @@ impl Group {
     /// Advances all timers by one tick.
     ///
     /// An idle group is *quiesced*: it suspends its election and heartbeat timers for a number of ticks.
-    ///
-    /// The first two extension timers detect peers whose logs have diverged. The third repeats a request to join or leave. The last
-    /// tells the group which version of the state machine's commands this node supports.
     pub(super) fn on_tick(&mut self) {
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
@@ -41,10 +40,10 @@ impl Group {
         self.election.promise_elapsed =
             (self.election.promise_elapsed + 1).min(self.limits.election_ticks);
         // The timers of the extensions also run while the replica is quiesced.
-        self.tick_history_checks();
-        self.tick_conflict();
-        self.tick_membership_goal();
-        self.announce_format();
+        self.tick_history_checks(); // the comparisons of this log with the peers' logs
+        self.tick_conflict(); // the peers whose logs have diverged
+        self.tick_membership_goal(); // this node's request to join or leave
+        self.announce_format(); // the version of the state machine's commands that this node supports
         if self.quiescence.remaining_ticks > 0 {
             self.quiescence.remaining_ticks -= 1;
             return;
@@ -116,10 +115,8 @@ impl Group {
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
             let delay = self.failover_delay_ticks(node);
-            self.election.timeout = self
-                .election
-                .timeout
-                .min(self.election.elapsed.saturating_add(delay));
+            let failover_timeout = self.election.elapsed.saturating_add(delay);
+            self.election.timeout = self.election.timeout.min(failover_timeout);
         }
     }
 

@@ -236,7 +236,7 @@ impl Group {
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
-            // `has_unscanned_entries` is true after a restart, until the log has been scanned for configuration changes.
+            // After a restart, the unapplied changes are unknown until the log has been scanned.
             && !self.log.has_unscanned_entries()
             && self
                 .logged_configurations()
@@ -265,34 +265,33 @@ impl Group {
             return true;
         }
         let added = configuration.voters.difference(&self.configuration.voters);
-        let is_only_added_voter = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let is_only_added_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let progress = leader.peers.get(&voter);
+        let join_round = leader.join_rounds.get(&voter);
         voter == self.node
-            || (leader.peers.get(&voter)).is_some_and(Progress::holds_own_addition)
-            || (is_only_added_voter
-                && leader
-                    .join_rounds
-                    .get(&voter)
-                    .is_some_and(|round| !round.lacks_barrier))
+            || progress.is_some_and(Progress::holds_own_addition)
+            || (is_only_added_witness && join_round.is_some_and(|round| !round.lacks_barrier))
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A change of the voters must meet three conditions:
+    /// A voter is *ready* if it needs no further barrier. A change of the voters must meet three conditions:
     ///
-    /// - A quorum of the present voters needs no barrier. While the change is pending, `issue_barrier_without_quorum` may refuse.
-    /// - At least one voter of `next` is not a witness and needs no barrier. A leader would otherwise send the witnesses no
-    ///   entries, and could confirm no read.
-    /// - A quorum of `next` needs no barrier, or a voter that meets the second condition is part of every quorum of `next`.
+    /// - A quorum of the present voters is ready. While the change is pending, `issue_barrier_without_quorum` may refuse.
+    /// - At least one voter of `next` is ready and is not a witness. A leader would otherwise send the witnesses no entries,
+    ///   and could confirm no read.
+    /// - A quorum of `next` is ready, or a voter that meets the second condition is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
-        let has_quorum_without_barriers =
-            |it: &Configuration| it.has_quorum_of(|id| self.is_known_ready_to_vote(id, it));
+        let has_ready_quorum = |voters: &Configuration| {
+            voters.has_quorum_of(|id| self.is_known_ready_to_vote(id, voters))
+        };
         let mut ready_data_voters = next.all();
         ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
         let can_issue_afterwards = ready_data_voters
             .iter()
-            .any(|&id| has_quorum_without_barriers(next) || next.is_in_every_quorum(id));
+            .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));
         next.halves() == self.configuration.halves()
-            || (has_quorum_without_barriers(&self.configuration) && can_issue_afterwards)
+            || (has_ready_quorum(&self.configuration) && can_issue_afterwards)
     }
 }
 

@@ -24,7 +24,7 @@ use crate::raft::effects::Source;
 use crate::raft::membership::{MAX_MEMBERS, Membership};
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::rpc::{Rpc, Sender};
-use crate::raft::{Group, Role};
+use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts without a summary after which a rival is dropped.
@@ -91,7 +91,9 @@ impl Group {
     /// Returns the node ids of the rivals.
     pub(crate) fn rivals(&self) -> Vec<NodeId> {
         let conflict = self.history.conflict.iter();
-        conflict.flat_map(|it| it.rivals.keys().copied()).collect()
+        conflict
+            .flat_map(|conflict| conflict.rivals.keys().copied())
+            .collect()
     }
 
     /// Returns the newest membership that a rival has reported.
@@ -111,13 +113,14 @@ impl Group {
     /// Whether a wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no client
     /// data, and a rival has recorded another incarnation (data directory id) for this node.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
-        let has_other_incarnation = |it: &Rival| {
-            it.membership
+        let has_other_incarnation = |rival: &Rival| {
+            rival
+                .membership
                 .has_other_incarnation(self.node, self.incarnation)
         };
         let conflict = self.history.conflict.as_ref();
-        conflict.is_some_and(|it| {
-            self.has_no_client_data(it) && it.rivals.values().any(has_other_incarnation)
+        conflict.is_some_and(|conflict| {
+            self.has_no_client_data(conflict) && conflict.rivals.values().any(has_other_incarnation)
         })
     }
 
@@ -138,24 +141,26 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
+        let may_have_initial_members = !own.founders_differ_from(own);
         // The other history has added members since this disk was wiped or copied: it has recorded this node, while this history
-        // has never recorded the rival. The last condition checks that this history still has its initial members (founders).
+        // has never recorded the rival.
         let rival_has_added_members = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
-                && !own.founders_differ_from(own)
+                && may_have_initial_members
         };
         // This replica was bootstrapped on an empty disk, and the rival's history has recorded an earlier disk of this node.
         let rival_predates_wipe = |reported: &Membership| {
             self.is_new_initial_member
                 && reported.has_other_incarnation(self.node, self.incarnation)
         };
-        let mut rivals = conflict.rivals.iter();
-        conflict
+        let rival_quorum_lists_this_node = conflict
             .rival_quorum()
-            .is_some_and(|reported| reported.members.contains_key(&self.node))
-            || rivals.any(|(node, it)| {
-                rival_has_added_members(node, &it.membership) || rival_predates_wipe(&it.membership)
+            .is_some_and(|reported| reported.members.contains_key(&self.node));
+        rival_quorum_lists_this_node
+            || conflict.rivals.iter().any(|(node, rival)| {
+                rival_has_added_members(node, &rival.membership)
+                    || rival_predates_wipe(&rival.membership)
             })
     }
 
@@ -218,7 +223,7 @@ impl Group {
         // it is a member or the leader, or if any node may join and its group has the same initial members.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
-            || (self.limits.joins == crate::raft::Joins::Open
+            || (self.limits.joins == Joins::Open
                 && membership.shares_founders_with(&self.membership));
         let is_new = !self.is_rival(sender);
         if !is_related || (is_new && self.rivals().len() >= MAX_MEMBERS) {
@@ -233,7 +238,7 @@ impl Group {
             incarnation: sender.incarnation,
             membership,
             silent_ticks: 0,
-            contradicted_in: self.rival(sender).and_then(|it| it.contradicted_in),
+            contradicted_in: self.rival(sender).and_then(|rival| rival.contradicted_in),
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
@@ -275,20 +280,20 @@ impl Group {
 
     /// Counts a tick: drops silent rivals, and requests the summaries of all known peers once per election timeout.
     pub(in crate::raft) fn tick_conflict(&mut self) {
-        let election = self.limits.election_ticks;
+        let election_ticks = self.limits.election_ticks;
         let Some(conflict) = &mut self.history.conflict else {
             return;
         };
         conflict.rivals.retain(|_, rival| {
             rival.silent_ticks += 1;
-            rival.silent_ticks < RIVAL_TIMEOUTS * election
+            rival.silent_ticks < RIVAL_TIMEOUTS * election_ticks
         });
         if conflict.rivals.is_empty() {
             self.history.conflict = None;
         } else if conflict.ticks_until_request > 0 {
             conflict.ticks_until_request -= 1;
         } else {
-            conflict.ticks_until_request = election;
+            conflict.ticks_until_request = election_ticks;
             let mut peers = self.configuration.all();
             for (&node, rival) in &conflict.rivals {
                 peers.insert(node);
@@ -310,11 +315,13 @@ impl Group {
         source: &mut dyn Source,
         is_maintenance: &dyn Fn(&Bytes) -> bool,
     ) {
-        let Some(conflict) = self.history.conflict.as_mut().filter(|it| !it.has_data) else {
+        let conflict = self.history.conflict.as_mut();
+        let Some(conflict) = conflict.filter(|conflict| !conflict.has_data) else {
             return;
         };
-        if self.log.term(conflict.searched_up_to.0) != Some(conflict.searched_up_to.1) {
-            conflict.searched_up_to = Default::default();
+        let (searched_index, searched_term) = conflict.searched_up_to;
+        if self.log.term(searched_index) != Some(searched_term) {
+            conflict.searched_up_to = Default::default(); // The searched entries were replaced or compacted.
         }
         let (next, last) = (conflict.searched_up_to.0.next(), self.log.last());
         conflict.has_data = self.log.first() > Index(1);
@@ -339,7 +346,9 @@ impl Group {
 /// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
 /// from being deleted while its history needs its vote.
 fn has_client_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
-    let mut commands = block.entries().filter(|it| it.kind == EntryKind::Normal);
+    let mut commands = block
+        .entries()
+        .filter(|entry| entry.kind == EntryKind::Normal);
     commands.any(|entry| {
         block.is_headers_only() || !(entry.payload.is_empty() || is_maintenance(&entry.payload))
     })

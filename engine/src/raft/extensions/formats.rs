@@ -23,6 +23,7 @@ use crate::compat::history::AttachedSummary;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::founders::Founders;
 use crate::raft::membership::{MemberRole, Membership};
+use crate::raft::proposals::NO_REQUEST;
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
@@ -91,13 +92,12 @@ impl Formats {
         reported: &BTreeMap<NodeId, u32>,
         data_members: impl Iterator<Item = NodeId>,
     ) -> Self {
-        let format_of = |id| {
-            reported
-                .get(&id)
-                .map_or_else(|| self.of(id), |&n| unpack(n).0)
+        let format_of = |id| match reported.get(&id) {
+            Some(&number) => unpack(number).0,
+            None => self.of(id),
         };
-        let all: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
-        let lowest = all.values().min().copied().unwrap_or(FIRST_FORMAT);
+        let by_member: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
+        let lowest = by_member.values().min().copied().unwrap_or(FIRST_FORMAT);
         let (mut group_format, founded_in) = unpack(self.group_format);
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
@@ -109,8 +109,11 @@ impl Formats {
         let founded_in =
             announcements.fold(founded_in, |lowest, (_, announced)| lowest.min(announced));
         let group_format = pack(group_format, founded_in);
-        let is_above_first_format = |known: &(NodeId, u32)| known.1 > FIRST_FORMAT;
-        let known = all.into_iter().filter(is_above_first_format).collect();
+        let is_above_first_format = |&(_, format): &(NodeId, u32)| format > FIRST_FORMAT;
+        let known = by_member
+            .into_iter()
+            .filter(is_above_first_format)
+            .collect();
         Self {
             group_format,
             known,
@@ -154,13 +157,13 @@ impl Group {
             || self.configuration.learners.contains(&self.node);
         // Only one change can be pending at a time, and the change that records the node's incarnation (data directory id) goes
         // first. Incarnation 0 means that none will be recorded.
-        let is_recorded =
+        let is_incarnation_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // A replica that rejoins after losing its disk is a learner at first, and announces only once it has its final role. If it
         // is wiped again before that, the missing announcement shows that it still needs a promotion (`Group::rejoin_member`).
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
-        applies_commands && is_recorded && !is_rejoining && !self.cannot_apply()
+        applies_commands && is_incarnation_recorded && !is_rejoining && !self.cannot_apply()
     }
 
     /// Counts a tick, and announces this node's format if that is necessary.
@@ -187,9 +190,8 @@ impl Group {
                 self.try_append_conf_change(&change);
             }
         } else if let Some(leader) = self.leader {
-            let request = 0; // No caller waits for the response.
             self.format.retry_ticks = self.limits.election_ticks;
-            self.forward_conf_change(leader, request, change);
+            self.forward_conf_change(leader, NO_REQUEST, change);
         }
     }
 }

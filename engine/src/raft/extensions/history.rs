@@ -18,7 +18,8 @@
 //! connection. A voter checks only some candidates (`Group::needs_check`). Responses need no check, because their senders have
 //! checked this replica.
 //!
-//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory.
+//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory. A replica that
+//! may have lost votes or entries is [quarantined](super::quarantine).
 
 use std::sync::Arc;
 
@@ -48,7 +49,7 @@ pub(in crate::raft) struct History {
     deferred_lineage: Option<Box<Lineage>>,
     /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
     pub(in crate::raft) needs_write: bool,
-    /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
+    /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
     /// The term and the incarnation in which the present leader was checked.
     verified_term_and_incarnation: Option<(Term, u64)>,
@@ -247,7 +248,7 @@ impl Group {
     /// Whether the message must wait until the sender's history has been checked.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
-            return false; // A replica that may have lost data (is quarantined) neither follows nor votes.
+            return false; // Such a replica neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.is_verified_leader(sender);
@@ -255,8 +256,7 @@ impl Group {
         let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
             return false;
         };
-        // A candidate is checked if the group has not recorded its incarnation, or if `has_skipped_term` holds.
-        let is_recorded =
+        let is_incarnation_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
         // The replica has seen the term of the candidate's last entry, but has no entry from it. It may have refused that term's
         // leader as a rival, so it checks the candidate. Otherwise:
@@ -265,7 +265,7 @@ impl Group {
         // 3. That node's log now ends with an entry of a newer term, so it wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
-        (!is_recorded || has_skipped_term)
+        (!is_incarnation_recorded || has_skipped_term)
             && self
                 .evidence(&self.history_summary())
                 .has_established_history()
@@ -374,7 +374,7 @@ impl Group {
             summary,
             quarantined_lineage: self.is_quarantined().then_some(&self.history.lineage),
             recorded_incarnations: recorded_incarnations
-                .map(|(&node, &it)| (node, it))
+                .map(|(&node, &incarnation)| (node, incarnation))
                 .collect(),
             node_incarnation: (self.node, self.incarnation),
         }
@@ -413,13 +413,13 @@ impl Group {
         } else {
             self.relation(&own, sender, &reported, &theirs)
         };
-        let mut deferred = self.take_deferred(sender);
+        let deferred = self.take_deferred(sender);
         // This replica is an active member of the peer's history if that history lists it, and the peer has sent it a leader's
         // message or is already a rival. The listing alone is not enough: an operator's quorum recovery (`recovery.rs`) keeps an
         // excluded replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
-            self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
-        let is_member =
+            self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
+        let is_active_member =
             is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
         match relation {
             // The summaries agree, but the peer's earlier append has contradicted a committed entry.
@@ -448,19 +448,10 @@ impl Group {
                 };
                 self.adopt_peer_commit(sender.node, &theirs);
                 self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
-                // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of
-                // this replica. Within one history, such a candidate could not win (Raft §5.4.1).
-                deferred.retain(|it| {
-                    !is_from_candidate(&it.rpc)
-                        || !theirs.as_leader_if_electable_by(&own).contradicts(&own)
-                });
-                if theirs.leads {
-                    self.history.touch_pending().verified_leader = Some((sender, Some(theirs.lineage)));
-                }
-                self.handle_deferred(deferred);
+                self.accept_peer(sender, &own, theirs, deferred);
             }
             Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
-            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_member) => {
+            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_active_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
                     sender.node,
@@ -472,6 +463,24 @@ impl Group {
             }
             Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
         }
+    }
+
+    /// Handles the deferred messages of a peer that has passed its check. If the peer leads, the replica may follow it from now on.
+    fn accept_peer(
+        &mut self,
+        sender: Sender,
+        own: &HistorySummary,
+        theirs: HistorySummary,
+        mut deferred: Vec<Incoming>,
+    ) {
+        // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of this
+        // replica. Within one history, such a candidate could not win (Raft §5.4.1).
+        let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
+        deferred.retain(|message| !(is_from_candidate(&message.rpc) && would_contradict()));
+        if theirs.leads {
+            self.history.touch_pending().verified_leader = Some((sender, Some(theirs.lineage)));
+        }
+        self.handle_deferred(deferred);
     }
 
     /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
@@ -486,8 +495,11 @@ impl Group {
         {
             return self.send_report(sender.node, Rpc::RemovalNotice);
         }
-        let own = (self.log.last_term(), self.log.last());
-        deferred.retain(|it| matches!(it.rpc, Rpc::RequestVote(request) if (request.last_term, request.last_index) < own));
+        let own_last = (self.log.last_term(), self.log.last());
+        deferred.retain(|message| match message.rpc {
+            Rpc::RequestVote(request) => (request.last_term, request.last_index) < own_last,
+            _ => false,
+        });
         self.handle_deferred(deferred);
     }
 
@@ -495,13 +507,13 @@ impl Group {
     ///
     /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
     /// so the term of a log's last entry shows the number of recoveries. The current term does not, because an excluded replica can
-    /// learn it from the other side. `is_member` says whether this node is an active member of the peer's history.
-    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_member: bool) -> bool {
-        let (own, theirs) = (
-            recovery_count(self.log.last_term()),
-            recovery_count(peer.last_term()),
-        );
-        own > theirs || (theirs > own && !is_member)
+    /// learn it from the other side. `is_active_member` says whether the peer's history still uses this node as a member.
+    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
+        let own_recoveries = recovery_count(self.log.last_term());
+        let peer_recoveries = recovery_count(peer.last_term());
+        let peer_is_excluded = own_recoveries > peer_recoveries;
+        let self_is_excluded = peer_recoveries > own_recoveries && !is_active_member;
+        peer_is_excluded || self_is_excluded
     }
 
     /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
@@ -511,7 +523,8 @@ impl Group {
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
-        let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
+        let is_acknowledged_in_term =
+            mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
         has_current_nonce && lacks_entry && !self.is_joining()
@@ -540,8 +553,8 @@ impl Group {
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
     fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
-        let is_from_sender = |it: &mut Incoming| {
-            (it.sender.node, it.sender.incarnation) == (sender.node, sender.incarnation)
+        let is_from_sender = |message: &mut Incoming| {
+            (message.sender.node, message.sender.incarnation) == (sender.node, sender.incarnation)
         };
         match &mut self.history.pending {
             Some(pending) => {
@@ -569,7 +582,9 @@ impl Group {
         else {
             return;
         };
-        self.history.pending.take_if(|it| it.deferred.is_empty());
+        self.history
+            .pending
+            .take_if(|pending| pending.deferred.is_empty());
         if (sender.node, sender.term) != (leader, self.term()) {
             return;
         }

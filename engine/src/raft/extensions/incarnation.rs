@@ -8,7 +8,7 @@
 //!
 //! Each data directory therefore gets a random id when it is created: its **incarnation**. Each connection carries that id. A
 //! leader records the incarnation of each member with a configuration change. From then on, each replica counts only that
-//! incarnation's responses, and votes only for that incarnation.
+//! incarnation's responses, and votes only for that incarnation. Incarnation 0 means that a node has none, and disables the checks.
 //!
 //! A replica that has not applied the record yet still accepts a wiped node as the original member. `docs/internals/membership.md`
 //! lists the cases of this known gap.
@@ -37,17 +37,18 @@
 //! 5. The leader removes the recorded incarnation, and adds the new one. The recorded one may still be running, so the leader waits
 //!    until it has not responded for an election timeout, and until the join request is repeated ([`super::joining`]).
 
-use crate::raft::Joins;
-use crate::raft::membership::{Member, MemberRole, Membership};
-use crate::raft::rpc::{Rpc, Sender};
-use crate::types::Index;
 use std::collections::BTreeMap;
 
 use super::formats::FIRST_FORMAT;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
+use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::VoteRequest;
-use crate::raft::{Group, Role};
-use crate::types::NodeId;
+use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::{Group, Joins, Role};
+use crate::types::{Index, NodeId};
+
+/// Election timeouts between the membership requests of a replica that has a leader, but no recorded incarnation.
+const UNRECORDED_TIMEOUTS: u32 = 2;
 
 /// The identity of a node and of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,14 +165,14 @@ impl Group {
 
     /// Returns the incarnation of a member that the group has recorded, or else the one that has responded to this leader.
     pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
-        let unrecorded_incarnations = || match &self.role {
+        let unrecorded = || match &self.role {
             Role::Leader(leader) => leader.unrecorded_incarnations.get(&node),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
         };
         self.membership
             .incarnations
             .get(&node)
-            .or_else(unrecorded_incarnations)
+            .or_else(unrecorded)
             .copied()
     }
 
@@ -211,9 +212,9 @@ impl Group {
     /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
     /// 3. The other members have no record of its incarnation, so it does not step down for them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
-        let is_new = |it: &Change| !self.configuration.contains(it.node());
+        let adds_member = |change: &Change| !self.configuration.contains(change.node());
         let mut change = change.clone();
-        if !self.is_own_incarnation_recorded() && change.changes.iter().any(is_new) {
+        if !self.is_own_incarnation_recorded() && change.changes.iter().any(adds_member) {
             change.incarnations.insert(self.node, self.incarnation);
         }
         change
@@ -227,55 +228,38 @@ impl Group {
             return;
         };
         let may_append_change = self.incarnation != 0
-            && leader.pending_conf_change <= self.log.applied()
-            && leader.transferee.is_none()
-            && !leader.is_leaving
+            && self.may_append_conf_change()
             && !self.configuration.is_joint()
-            && self.configuration.contains(self.node)
-            && self.has_committed_in_term();
+            && self.configuration.contains(self.node);
         if !may_append_change {
             return;
         }
         let recorded = &self.membership.incarnations;
-        let unrecorded_members = self.membership.members.keys();
-        let unrecorded_members: Vec<NodeId> = unrecorded_members
-            .filter(|id| !recorded.contains_key(id))
-            .copied()
-            .collect();
-        let own = (self.node, self.incarnation);
-        let unrecorded_incarnations = leader
-            .unrecorded_incarnations
-            .iter()
-            .map(|(&id, &incarnation)| (id, incarnation));
-        let unrecorded_incarnations: BTreeMap<NodeId, u64> = unrecorded_incarnations
-            .chain([own])
+        let members = self.membership.members.keys().copied();
+        let unrecorded_members: Vec<NodeId> =
+            members.filter(|id| !recorded.contains_key(id)).collect();
+        let reported_by_peers = leader.unrecorded_incarnations.iter();
+        let incarnations: BTreeMap<NodeId, u64> = reported_by_peers
+            .map(|(&id, &incarnation)| (id, incarnation))
+            .chain([(self.node, self.incarnation)])
             .filter(|(id, _)| unrecorded_members.contains(id))
             .collect();
-        let should_record_now = unrecorded_incarnations.len() == unrecorded_members.len()
-            || leader
-                .ticks
-                .is_multiple_of(u64::from(self.limits.election_ticks));
-        if unrecorded_incarnations.is_empty() || !should_record_now {
+        let knows_all = incarnations.len() == unrecorded_members.len();
+        let election_ticks = u64::from(self.limits.election_ticks);
+        let is_due = knows_all || leader.ticks.is_multiple_of(election_ticks);
+        if incarnations.is_empty() || !is_due {
             return;
         }
+        let updates = incarnations.keys().copied().map(Change::Update).collect();
         let change = ConfChange {
-            incarnations: unrecorded_incarnations.clone(),
-            ..ConfChange::new(
-                Transition::Auto,
-                unrecorded_incarnations
-                    .into_keys()
-                    .map(Change::Update)
-                    .collect(),
-            )
+            incarnations,
+            ..ConfChange::new(Transition::Auto, updates)
         };
         if let Err(reason) = self.append_conf_change(&change) {
             tracing::debug!(group = %self.id, %reason, "cannot record the members' incarnations yet");
         }
     }
 }
-
-/// Election timeouts between the membership requests of a replica that has a leader, but no recorded incarnation.
-const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Membership {
     /// Whether this incarnation of `node` is a member: the node is listed, and no other incarnation of it is recorded.
@@ -290,6 +274,7 @@ impl Membership {
     }
 }
 
+// How a wiped node returns.
 impl Group {
     /// Returns the newest membership that a peer has reported, if it has another incarnation of this node.
     pub(crate) fn report_of_other_incarnation(&self) -> Option<&Membership> {
@@ -355,11 +340,11 @@ impl Group {
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
-        let election = self.limits.election_ticks;
+        let election_ticks = self.limits.election_ticks;
         let period = if self.report_of_other_incarnation().is_some() {
-            (election / 3).max(1)
+            (election_ticks / 3).max(1)
         } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
-            UNRECORDED_TIMEOUTS * election
+            UNRECORDED_TIMEOUTS * election_ticks
         } else {
             return false;
         };

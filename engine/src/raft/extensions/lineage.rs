@@ -32,7 +32,7 @@ pub(crate) const RETAINED_MARKS: usize = 16;
 /// The maximum number of marks. A lineage grows to this size while a member is absent.
 pub(crate) const MAX_MARKS: usize = 256;
 
-/// The identity of one leader's term.
+/// The identity of one leader's term: its position in the log, and a random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub term: Term,
@@ -68,10 +68,10 @@ impl Lineage {
     /// Returns the lineage with only the marks that are known to describe `log`. The others must be omitted because a follower
     /// stores its leader's lineage before it has all the entries.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
-        let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
+        let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
             log.term(mark.first_index) == Some(mark.term)
-                || committed.is_some_and(|committed| mark.term <= committed.term)
+                || commit_mark.is_some_and(|commit_mark| mark.term <= commit_mark.term)
         };
         Self {
             founding: self.founding,
@@ -90,11 +90,12 @@ impl Lineage {
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
-            let is_committed = marks[MAX_MARKS / 2].first_index <= commit;
-            marks.remove(if is_committed {
-                self.pinned_mark_count()
+            let is_older_half_committed = marks[MAX_MARKS / 2].first_index <= commit;
+            let (oldest, newest) = (self.pinned_mark_count(), MAX_MARKS - 1);
+            marks.remove(if is_older_half_committed {
+                oldest
             } else {
-                MAX_MARKS - 1
+                newest
             });
         }
         marks.push(mark);
@@ -216,8 +217,10 @@ impl HistorySummary {
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
         let first_entries = marks.map(|mark| (mark.first_index, mark.term));
-        let committed = first_entries.filter(|(first, _)| *first <= other.commit.0);
-        let mut committed = committed.chain([other.commit]);
+        let (commit_index, _) = other.commit;
+        let mut committed = first_entries
+            .filter(|(index, _)| *index <= commit_index)
+            .chain([other.commit]);
         committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
     }
 
@@ -308,9 +311,9 @@ impl Evidence<'_> {
 
     /// Whether this replica has recorded a different incarnation of the other replica's node.
     fn has_other_incarnation(&self, other: &Self) -> bool {
-        let mut recorded_incarnations = self.recorded_incarnations.iter();
-        recorded_incarnations
-            .any(|known| known.0 == other.node_incarnation.0 && *known != other.node_incarnation)
+        let (other_node, other_incarnation) = other.node_incarnation;
+        let mut recorded = self.recorded_incarnations.iter();
+        recorded.any(|&(node, incarnation)| node == other_node && incarnation != other_incarnation)
     }
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.

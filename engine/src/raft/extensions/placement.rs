@@ -54,8 +54,8 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        let voters = leader.peers.iter();
-        let voters: Vec<_> = voters
+        let peers = leader.peers.iter();
+        let voters: Vec<_> = peers
             .filter(|(id, _)| self.configuration.may_lead(**id))
             .collect();
         if voters.iter().any(|(_, peer)| peer.is_cut_off()) {
@@ -63,7 +63,7 @@ impl Group {
         }
         leader.offered_to = voters.choose(&mut self.rng).map(|(id, _)| **id);
         if let Some(to) = leader.offered_to {
-            self.wake(None); // An idle group resumes its heartbeats. `None`: this replica leads, so no leader is notified.
+            self.wake(/* leader_to_wake */ None); // An idle group resumes its heartbeats.
             self.send(to, Rpc::LeadershipOffer);
         }
     }
@@ -91,13 +91,13 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has reached the
-        // older of two samples of the leader's last index. A new leader has not taken both samples yet.
-        // The samples also serve the replication to witnesses, so their interval is `WITNESS_DELAY_TICKS`.
-        let is_new_leader = leader.ticks < 2 * WITNESS_DELAY_TICKS;
+        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the log as it was
+        // a few ticks ago. The leader samples its last index every `WITNESS_DELAY_TICKS`, and this check uses the older sample.
+        let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
+        let [older_last_index, _] = leader.recent_last_indexes;
         let is_caught_up = |peer: &Progress| {
             peer.is_within_lag(commit, PROMOTION_LAG)
-                || (!is_new_leader && peer.is_reachable_and_holds(leader.recent_last_indexes[0]))
+                || (has_both_samples && peer.is_reachable_and_holds(older_last_index))
         };
         let has_caught_up = leader.peers.get(&from).is_some_and(is_caught_up);
         let is_preferred_or_offered = self.is_preferred(from) || leader.offered_to == Some(from);
@@ -106,7 +106,8 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            (leader.preferred_transferee, leader.offered_to) = (Some(from), None);
+            leader.preferred_transferee = Some(from);
+            leader.offered_to = None;
         }
     }
 }

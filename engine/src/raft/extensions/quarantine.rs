@@ -63,8 +63,8 @@ impl Group {
             rejoin_member: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
-        // The random number identifies the responses to this replica's barrier requests. `None`: no response has arrived yet.
-        let barrier = Barrier::new(self.rng.random(), None);
+        let nonce = self.rng.random();
+        let barrier = Barrier::new(nonce, /* entry */ None);
         self.lifecycle.await_membership(barrier, Some(quarantine));
         self.add_contacts(reported.configuration().all());
         self.learn_addresses(reported);
@@ -92,7 +92,9 @@ impl Group {
         match rpc {
             // Only a leader sends messages of this scope.
             _ if rpc.scope() == Scope::Leader
-                && quarantine.leader.is_none_or(|latest| latest.0 <= term) =>
+                && quarantine
+                    .leader
+                    .is_none_or(|(latest_term, _)| latest_term <= term) =>
             {
                 quarantine.leader = Some((term, from));
                 self.election.leaderless_ticks = 0;
@@ -117,40 +119,33 @@ impl Group {
     /// Sends the next round of requests for this replica's removal. The replica first requests only its barrier. Once it has that,
     /// it proposes the removal, and asks its peers for their membership.
     pub(in crate::raft) fn request_own_removal(&mut self) {
-        let (
-            Some(&Quarantine {
-                leader,
-                highest_barrier_index,
-                ..
-            }),
-            Some(&Barrier { nonce, .. }),
-        ) = (self.lifecycle.quarantine(), self.lifecycle.barrier())
-        else {
+        let Some(quarantine) = self.lifecycle.quarantine() else {
             return;
         };
-        let others = self.known_peers();
+        let Some(&Barrier { nonce, .. }) = self.lifecycle.barrier() else {
+            return;
+        };
+        let (leader, highest_barrier_index) = (quarantine.leader, quarantine.highest_barrier_index);
+        let peers = self.known_peers();
         // The proposal goes to the leader if it has sent a message within two election timeouts, or else to each peer in turn.
         let has_recent_leader = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
         let leader = leader
             .filter(|_| has_recent_leader)
             .map(|(_, leader)| leader);
         if self.awaits_barrier() {
-            self.request_barrier(others);
+            self.request_barrier(peers);
             return;
         }
-        let Some(to) = self.next_recipient(leader, &others) else {
+        let Some(to) = self.next_recipient(leader, &peers) else {
             return;
         };
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
         let request_rounds = quarantine.request_rounds;
         quarantine.request_rounds += 1;
         let repeats_proposal = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
-        if repeats_proposal
-            || !self
-                .lifecycle
-                .removal_notices()
-                .is_some_and(RemovalNotices::has_reports)
-        {
+        let notices = self.lifecycle.removal_notices();
+        let has_notices = notices.is_some_and(RemovalNotices::has_reports);
+        if repeats_proposal || !has_notices {
             let remove = vec![Change::Remove(self.node)];
             // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:
             // 1. A copy of the proposal is delayed in the network.
@@ -160,13 +155,13 @@ impl Group {
                 expected: Some(highest_barrier_index),
                 ..ConfChange::new(Transition::Auto, remove)
             };
-            self.forward_conf_change(to, nonce, change);
+            self.forward_conf_change(to, /* request */ nonce, change);
         }
         if (request_rounds + 1).is_multiple_of(ROUNDS_PER_PROPOSAL) {
-            self.request_barrier(others.clone()); // The next proposal needs a newer index if the membership has changed.
+            self.request_barrier(peers.clone()); // The next proposal needs a newer index if the membership has changed.
         }
-        for other in others {
-            self.send(other, Rpc::MembershipRequest);
+        for peer in peers {
+            self.send(peer, Rpc::MembershipRequest);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
 //!
-//! `Message::Rest` is the public form of `Quiesce`.
+//! The public API calls quiescence *rest*: `Message::Rest` is `Quiesce`, and `Limits::rest_ticks` is the length of a quiescence.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. Lease reads need heartbeats, so they disable it.
@@ -83,11 +83,11 @@ impl Group {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Records the ticks that the caller has skipped. `left` is the result of [`Self::quiescent_ticks`] minus those ticks.
+    /// Records the ticks that the caller has skipped. `ticks_left` is the result of [`Self::quiescent_ticks`] minus those ticks.
     ///
     /// A leader advances its tick count. For a reachable peer, the skipped ticks do not count as time without a response.
-    pub(crate) fn advance_quiescence(&mut self, left: u32) {
-        let skipped = self.quiescence.remaining_ticks.saturating_sub(left);
+    pub(crate) fn advance_quiescence(&mut self, ticks_left: u32) {
+        let skipped = self.quiescence.remaining_ticks.saturating_sub(ticks_left);
         self.quiescence.remaining_ticks -= skipped;
         if let Role::Leader(leader) = &mut self.role {
             leader.ticks += u64::from(skipped);
@@ -174,7 +174,7 @@ impl Group {
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_reconnected();
-            self.wake(None);
+            self.wake(/* leader_to_wake */ None);
         }
     }
 
@@ -221,10 +221,8 @@ impl Group {
         if !self.may_quiesce() {
             return false;
         }
-        let (commit, ticks) = (
-            self.log.commit(),
-            self.limits.rest_ticks.min(MAX_QUIESCENCE_TICKS),
-        );
+        let commit = self.log.commit();
+        let ticks = self.limits.rest_ticks.min(MAX_QUIESCENCE_TICKS);
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
@@ -248,8 +246,8 @@ impl Group {
             return false;
         };
         let last = self.log.last();
-        let has_no_pending_work = self.limits.rest_ticks > 0
-            && self.limits.reads == ReadMode::Index
+        let is_enabled = self.limits.rest_ticks > 0 && self.limits.reads == ReadMode::Index;
+        let has_no_pending_work = is_enabled
             && self.log.applied() == last
             && !self.needs_ticks()
             && !self.configuration.is_joint()
@@ -276,7 +274,13 @@ impl Group {
         };
         let allows_quiescence = |(&id, peer)| is_up_to_date(id, peer) || is_disconnected(id, peer);
         let is_in_quorum = |id| {
-            Some(id == self.node || leader.peers.get(&id).is_some_and(|p| is_up_to_date(id, p)))
+            Some(
+                id == self.node
+                    || leader
+                        .peers
+                        .get(&id)
+                        .is_some_and(|peer| is_up_to_date(id, peer)),
+            )
         };
         leader.peers.iter().all(allows_quiescence)
             && joint_vote(self.configuration.halves(), is_in_quorum) == VoteResult::Won
@@ -296,12 +300,12 @@ impl Group {
             return;
         }
         // The follower commits only as far as its log is known to match the leader's.
-        let end = self.heartbeat_commit_limit();
-        self.log.commit_to(commit.min(end));
+        let commit_limit = self.heartbeat_commit_limit();
+        self.log.commit_to(commit.min(commit_limit));
         // The follower quiesces only if it has its state and the whole committed log.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
-        } else if commit > end {
+        } else if commit > commit_limit {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
         } else if is_leader_unconfirmed || is_stale {
@@ -334,6 +338,7 @@ impl Progress {
     }
 }
 
+// The failover from a silent leader.
 impl Group {
     /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
     ///

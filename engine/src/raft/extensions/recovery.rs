@@ -25,7 +25,7 @@ use crate::raft::candidate::Candidate;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::{Configuration, MemberRole};
 use crate::raft::message::Scope;
-use crate::raft::progress::Progress;
+use crate::raft::progress::{Progress, Wanted};
 use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
 use crate::raft::rpc::Rpc;
@@ -122,9 +122,10 @@ impl Group {
         //
         // `halves` are the two voter sets of a joint configuration.
         let halves = self.configuration.halves();
-        let is_other = |id: NodeId| id != self.node && survivors.contains(&id);
-        let may_lead = |&id: &NodeId| is_other(id) && self.configuration.may_lead(id);
-        let others_can_elect = joint_vote(halves, |id| Some(is_other(id))) == VoteResult::Won
+        let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
+        let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
+        let others_can_elect = joint_vote(halves, |id| Some(is_other_survivor(id)))
+            == VoteResult::Won
             && survivors.iter().any(may_lead);
         if others_can_elect || halves.into_iter().all(|half| half.is_subset(survivors)) {
             return Err(RecoveryRefusal::HasQuorum);
@@ -166,8 +167,7 @@ impl Group {
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
         self.request_survivor_votes();
-        let granted = true;
-        self.count_survivor_vote(self.node, granted);
+        self.count_survivor_vote(self.node, /* granted */ true);
     }
 
     /// Returns the term in which this replica would lead a recovery.
@@ -195,10 +195,10 @@ impl Group {
         }
         match *rpc {
             Rpc::PreVoteResponse { granted: true } if term == self.recovery_term() => {
-                self.count_survivor_vote(from, true);
+                self.count_survivor_vote(from, /* granted */ true);
             }
             Rpc::PreVoteResponse { granted: false } => {
-                self.count_survivor_vote(from, false);
+                self.count_survivor_vote(from, /* granted */ false);
                 if term > self.term() {
                     self.follow_term(term, None); // The next attempt starts from this term.
                 }
@@ -224,8 +224,7 @@ impl Group {
     /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A granted vote resets the
     /// survivor's election timer, so the request is repeated to those that have already voted too.
     fn request_survivor_votes(&mut self) {
-        let is_transfer = true;
-        let request = self.vote_request(is_transfer);
+        let request = self.vote_request(/* transfer */ true);
         let (term, rpc) = match self.role {
             Role::PreCandidate(_) => (self.recovery_term(), Rpc::PreVote(request)),
             _ => (self.term(), Rpc::RequestVote(request)),
@@ -299,7 +298,9 @@ impl Group {
     /// Returns the survivors, while this replica is recovering the group.
     pub(in crate::raft) fn survivors(&self) -> Option<&BTreeSet<NodeId>> {
         match &self.role {
-            Role::PreCandidate(it) | Role::Candidate(it) => it.survivors.as_ref(),
+            Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
+                candidate.survivors.as_ref()
+            }
             Role::Leader(leader) => leader.survivors.as_ref(),
             Role::Follower => None,
         }
@@ -350,7 +351,7 @@ impl Group {
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
     ///
-    /// After a restart, nothing new is committed until the log has been scanned for configuration changes (`has_unscanned_entries`).
+    /// After a restart, nothing new is committed until the log has been scanned for configuration changes.
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
@@ -386,7 +387,7 @@ impl Group {
         tracing::warn!(group = %self.id, membership = ?self.membership, "the quorum recovery is complete");
         if let Role::Leader(leader) = &mut self.role {
             leader.survivors = None;
-            leader.schedule_for_all(crate::raft::progress::Wanted::Append);
+            leader.schedule_for_all(Wanted::Append);
         }
     }
 
@@ -402,8 +403,8 @@ impl Group {
             return Some(ConfChange::default()); // An empty change leaves the joint configuration.
         }
         let change = if self.configuration.votes(self.node) {
-            let mut all = self.membership.members.keys();
-            Change::Remove(*all.find(|id| !survivors.contains(id))?)
+            let mut members = self.membership.members.keys();
+            Change::Remove(*members.find(|id| !survivors.contains(id))?)
         } else {
             Change::Voter(self.node)
         };

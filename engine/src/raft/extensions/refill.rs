@@ -1,4 +1,4 @@
-//! A replica that cannot apply committed entries, and how its state machine gets a usable state again.
+//! A replica that cannot apply committed entries, and how its state machine gets a usable state again (is *refilled*).
 //!
 //! | Cause | Remedy |
 //! |---|---|
@@ -42,13 +42,14 @@ const READ_ATTEMPTS: u32 = 20;
 impl Group {
     /// Handles the loss of the state machine's state.
     ///
-    /// `from` is a local snapshot to restart from. A snapshot at index 0 is the empty state. The snapshot is usable if all later
-    /// entries are in the log and readable, which holds from `state_floor` on. Otherwise the replica waits for a peer's snapshot.
-    pub(in crate::raft) fn on_state_lost(&mut self, from: Option<Snapshot>) {
+    /// `local_snapshot` is a snapshot to restart from. A snapshot at index 0 is the empty state. It is usable if all later
+    /// entries are in the log and readable. Otherwise the replica waits for a peer's snapshot.
+    pub(in crate::raft) fn on_state_lost(&mut self, local_snapshot: Option<Snapshot>) {
         self.log.await_state();
-        let is_usable =
-            |s: &Snapshot| self.log.state_floor() <= s.index && s.index <= self.log.last();
-        if let Some(snapshot) = from.filter(is_usable) {
+        let is_usable = |snapshot: &Snapshot| {
+            (self.log.state_floor()..=self.log.last()).contains(&snapshot.index)
+        };
+        if let Some(snapshot) = local_snapshot.filter(is_usable) {
             self.replace_state(snapshot);
         }
         self.transfer_if_unable_to_apply();
@@ -135,7 +136,7 @@ impl Group {
             .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
     }
 
-    /// Whether the replica has no state, and has restarted with uncommitted entries that may include such a change.
+    /// Whether the replica has no state, and has restarted with uncommitted entries that may remove the last voter with a state.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
         let is_readable = self.log.unreadable() <= self.log.applied();
         self.lacks_state() && is_readable && self.log.has_unscanned_uncommitted()
@@ -145,8 +146,8 @@ impl Group {
         self.is_witness || self.log.is_state_missing()
     }
 
-    /// Whether this replica may campaign without a usable state. No other member has won in time, and the log is readable: the last
-    /// unreadable entry (`unreadable`) was already passed to the state machine (`applying`).
+    /// Whether this replica may campaign without a usable state. No other member has won in time, and the state machine has
+    /// already received all entries that are unreadable now.
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -162,7 +163,7 @@ impl Group {
         let changes = self.log.unapplied_conf_changes();
         let is_waiting = |index| self.applied_conf_index < index && index <= self.log.commit();
         changes
-            .filter(|change| is_waiting(change.0))
+            .filter(|(index, _)| is_waiting(*index))
             .cloned()
             .collect()
     }

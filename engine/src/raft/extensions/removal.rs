@@ -38,9 +38,9 @@
 //!   recorded the id of the earlier directory.
 //! - An operator has forced a minority of the group to continue alone, which is a [quorum recovery](super::recovery).
 
-use super::lineage::HistorySummary;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::lineage::HistorySummary;
 use super::recovery::recovery_count;
 use crate::raft::membership::Membership;
 use crate::raft::quorum::{VoteResult, joint_vote};
@@ -102,20 +102,20 @@ impl RemovalNotices {
 impl Group {
     /// Counts a tick, and asks the peers for the membership if this replica may have been removed.
     pub(in crate::raft) fn maybe_request_membership(&mut self) {
-        let election = self.limits.election_ticks;
+        let election_ticks = self.limits.election_ticks;
         // A non-member asks three times per election timeout, so that it is deleted soon.
         let period = if self.is_non_member() {
-            (election / 3).max(1)
+            (election_ticks / 3).max(1)
         } else {
-            MEMBERSHIP_REQUEST_TIMEOUTS * election
+            MEMBERSHIP_REQUEST_TIMEOUTS * election_ticks
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
         // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
         // commit index, and be the only possible leader.
         let is_exempt = self.is_quarantined() || (self.is_joining() && self.is_join_pending());
-        // `tick_incarnation_check` is true when it is time to ask whether the group has recorded this node's incarnation.
-        if !(self.tick_incarnation_check() || is_period_over) || is_exempt {
+        let is_incarnation_check_due = self.tick_incarnation_check();
+        if is_exempt || !(is_period_over || is_incarnation_check_due) {
             return;
         }
         for to in self.known_peers() {
@@ -125,13 +125,13 @@ impl Group {
 
     /// Returns all other nodes in the applied membership, in the newest reported one, and in the list given for a join.
     pub(in crate::raft) fn known_peers(&self) -> BTreeSet<NodeId> {
-        let mut all = self.configuration.all();
+        let mut peers = self.configuration.all();
         if let Some(removal_notices) = self.lifecycle.removal_notices() {
-            all.extend(removal_notices.newest.configuration().all());
+            peers.extend(removal_notices.newest.configuration().all());
         }
-        all.extend(self.lifecycle.contacts());
-        all.remove(&self.node);
-        all
+        peers.extend(self.lifecycle.contacts());
+        peers.remove(&self.node);
+        peers
     }
 
     /// Whether this replica is joining or quarantined (`is_joining` covers both), or is missing from its own configuration.
@@ -153,13 +153,12 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and a summary of its log, once they are durable. `kind` is the message's `Rpc` variant. A
-    /// joining replica sends nothing.
-    pub(in crate::raft) fn send_report(&mut self, to: NodeId, kind: fn(Report) -> Rpc) {
+    /// Sends this replica's membership and a summary of its log, once they are durable. A joining replica sends nothing.
+    pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_rpc: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
         }
-        self.send_when_durable(to, kind(self.report(self.history_summary())));
+        self.send_when_durable(to, to_rpc(self.report(self.history_summary())));
     }
 
     /// Passes the addresses in a peer's membership to the transport.
@@ -180,9 +179,9 @@ impl Group {
         applied: Index,
         peer_log: PeerLog,
     ) {
-        let is_known = self.leader == Some(from) || self.known_peers().contains(&from);
+        let is_known_sender = self.leader == Some(from) || self.known_peers().contains(&from);
         // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
-        if !is_known && !self.is_wiped_founder_of(membership) {
+        if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
         // A report from before a quorum recovery is ignored, except by a wiped replica. That has no data to lose, and its own term
@@ -197,36 +196,11 @@ impl Group {
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
-        // A member also ignores a report of the membership that it has itself applied, because that membership includes it.
-        let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
-            membership.index < self.membership.index
-        } else {
-            membership.index <= self.membership.index
-        };
-        let configuration = membership.configuration();
-        let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
-        let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
-        let lacks_this_replica =
-            is_valid && (is_other_incarnation || !configuration.contains(self.node));
-        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
-        let replaces_old_incarnation =
-            is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
-        let is_joining_again =
-            self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
-        // The sender may not have applied this replica's addition yet.
-        let sender_is_behind = self.is_joining()
-            && !replaces_old_incarnation
-            && Some(applied) < self.lifecycle.leader_reported_index();
-        if is_outdated
-            || sender_is_behind
-            || !lacks_this_replica
-            || is_joining_again
-            || self.notice_may_predate_rejoin(applied)
-        {
+        if !self.shows_own_removal(membership, applied) {
             return;
         }
         // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
-        // log has been scanned, and `has_unscanned_entries` is true meanwhile.
+        // log has been scanned.
         let is_readable = self.log.unreadable() <= self.log.applied();
         let needs_log_scan = is_readable && self.log.has_unscanned_entries();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
@@ -254,18 +228,50 @@ impl Group {
         self.maybe_finish_removal();
     }
 
+    /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
+    fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
+        // A member also ignores a report of the membership that it has itself applied, because that membership includes it.
+        let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
+            membership.index < self.membership.index
+        } else {
+            membership.index <= self.membership.index
+        };
+        let configuration = membership.configuration();
+        let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
+        let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
+        let lacks_this_replica =
+            is_valid && (is_other_incarnation || !configuration.contains(self.node));
+        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
+        let replaces_old_incarnation =
+            is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
+        let is_joining_again =
+            self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
+        // The sender may not have applied this replica's addition yet.
+        let sender_is_behind = self.is_joining()
+            && !replaces_old_incarnation
+            && Some(applied) < self.lifecycle.leader_reported_index();
+        if is_outdated
+            || sender_is_behind
+            || is_joining_again
+            || self.notice_may_predate_rejoin(applied)
+        {
+            return false;
+        }
+        lacks_this_replica
+    }
+
     /// Whether a [quorum recovery](super::recovery) lies between this replica's last entry and the term of the removal notices.
     ///
     /// The senders of the notices may then lack some of its entries.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
-        let differs = |notices: &RemovalNotices| {
+        let spans_recovery = |notices: &RemovalNotices| {
             recovery_count(notices.term) != recovery_count(self.log.last_term())
         };
         let removal_notices = self
             .lifecycle
             .removal_notices()
             .filter(|notices| notices.has_reports());
-        !self.is_joining() && !self.is_quarantined() && removal_notices.is_some_and(differs)
+        !self.is_joining() && !self.is_quarantined() && removal_notices.is_some_and(spans_recovery)
     }
 
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
@@ -285,9 +291,10 @@ impl Group {
         }
         let leaves_on_own_initiative =
             self.is_quarantined() || self.report_of_other_incarnation().is_some();
-        recovery_count(notices.term) != recovery_count(self.log.last_term())
-            || (leaves_on_own_initiative
-                && !notices.has_quorum_of(|it| it == PeerLog::HasCommittedEntries))
+        let spans_recovery = recovery_count(notices.term) != recovery_count(self.log.last_term());
+        let quorum_has_committed_entries =
+            || notices.has_quorum_of(|peer_log| peer_log == PeerLog::HasCommittedEntries);
+        spans_recovery || (leaves_on_own_initiative && !quorum_has_committed_entries())
     }
 
     /// Requests the replica's deletion once a quorum has reported the removal. A replica with another incarnation than the recorded
@@ -309,6 +316,7 @@ impl Group {
     }
 }
 
+// Commit notices, for voters that lack the commit index.
 impl Group {
     /// Sends the commit index to a refused candidate that has missed a change, if this replica is not a voter any more.
     /// `candidate_configuration` is the index of the candidate's configuration.

@@ -44,33 +44,35 @@ impl Group {
             .peers
             .iter()
             .filter(|(id, _)| configuration.voters.contains(id));
-        let (Some(one), Some(other), None) = (voters.next(), voters.next(), voters.next()) else {
+        let (Some((&first_id, first)), Some((&second_id, second)), None) =
+            (voters.next(), voters.next(), voters.next())
+        else {
             return None;
         };
-        // Each arm yields the needed follower and then the spare one. `None` means that neither follower is delayed.
-        let ((_, needed), (id, spare)) =
-            match (one.1.has_waiting_client(), other.1.has_waiting_client()) {
-                (true, true) => return None,
-                (true, false) => (one, other),
-                (false, false)
-                    if self
-                        .log
-                        .last()
-                        .0
-                        .is_multiple_of(COMPARISON_INTERVAL_ENTRIES) =>
-                {
-                    return None;
-                }
-                (false, false) if leader.fastest_voter? == *one.0 => (one, other),
-                (false, _) => (other, one),
-            };
+        let is_comparison_due = self
+            .log
+            .last()
+            .0
+            .is_multiple_of(COMPARISON_INTERVAL_ENTRIES);
+        let is_first_needed = match (first.has_waiting_client(), second.has_waiting_client()) {
+            (true, true) => return None,
+            (true, false) => true,
+            (false, true) => false,
+            (false, false) if is_comparison_due => return None,
+            (false, false) => leader.fastest_voter? == first_id,
+        };
+        let (needed, spare, spare_id) = if is_first_needed {
+            (first, second, second_id)
+        } else {
+            (second, first, first_id)
+        };
         let is_replicating = |peer: &Progress| {
             peer.state == ProgressState::Replicate && !peer.is_paused() && !peer.is_cut_off()
         };
-        (is_replicating(needed)
+        let may_delay = is_replicating(needed)
             && is_replicating(spare)
-            && needed.is_within_lag(commit, MAX_LAG_ENTRIES))
-        .then_some(*id)
+            && needed.is_within_lag(commit, MAX_LAG_ENTRIES);
+        may_delay.then_some(spare_id)
     }
 
     /// Whether the transport may delay this message, which the replica has just produced.

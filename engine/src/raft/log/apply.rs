@@ -104,11 +104,15 @@ impl RaftLog {
         while self
             .apply_batches
             .front()
-            .is_some_and(|batch| batch.0 <= index)
+            .is_some_and(|&(last, _)| last <= index)
         {
             self.apply_batches.pop_front();
         }
-        while self.conf_changes.front().is_some_and(|c| c.0 <= index) {
+        while self
+            .conf_changes
+            .front()
+            .is_some_and(|(change_index, _)| *change_index <= index)
+        {
             self.conf_changes.pop_front();
         }
         self.trim_cache();
@@ -125,7 +129,7 @@ impl RaftLog {
         if self.is_halted {
             return 0;
         }
-        self.apply_batches.iter().map(|batch| batch.1).sum()
+        self.apply_batches.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns the last index that may be applied now, and the bytes that the apply stage still accepts.
@@ -154,7 +158,7 @@ impl RaftLog {
             return Ok(Vec::new());
         };
         self.applying = last;
-        let bytes = blocks.iter().map(|b| b.bytes().len()).sum();
+        let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         self.apply_batches.push_back((last, bytes));
         Ok(blocks)
     }

@@ -78,7 +78,7 @@ pub fn cut<'a>(
 ) -> Vec<Block> {
     let mut parts = Vec::new();
     let mut bytes = 0;
-    for block in blocks.into_iter().take_while(|b| b.first() <= last) {
+    for block in blocks.into_iter().take_while(|block| block.first() <= last) {
         let part = block.slice(block.first().max(first), block.last().min(last));
         bytes += part.bytes().len();
         if bytes > max_bytes && !parts.is_empty() {
