@@ -73,10 +73,10 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.group_has_other_incarnation() // the group knows this node with another data directory, so its disk was replaced or wiped
+            && !self.group_has_other_incarnation() // this node's disk was wiped or replaced
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
-            && !self.log.has_waiting_conf_change(self.applied_change)
+            && !self.log.has_waiting_conf_change(self.applied_conf_index)
             && self.hard_state.term < Term(u64::MAX)
     }
 
@@ -247,7 +247,7 @@ impl Group {
     /// Counts a granted pre-vote, which has the term of the planned election: one above the current term.
     pub(super) fn on_pre_vote_granted(&mut self, from: NodeId, term: Term) {
         if term == self.hard_state.term.next() {
-            self.on_pre_vote_response(from, true);
+            self.on_pre_vote_response(from, /* granted */ true);
         }
     }
 
@@ -305,12 +305,12 @@ impl Group {
         }
         if let Role::PreCandidate(candidate) | Role::Candidate(candidate) = &mut self.role {
             candidate.votes.entry(from).or_insert(granted);
-            self.count_votes();
+            self.tally_votes();
         }
     }
 
     /// Ends the pre-vote or the election if the votes so far decide it.
-    fn count_votes(&mut self) {
+    fn tally_votes(&mut self) {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return;
         };

@@ -112,7 +112,11 @@ impl Leader {
 
     /// Releases the reservations of the proposals up to `applied`.
     pub(super) fn release_reservations(&mut self, applied: Index) {
-        while let Some(&(_, bytes)) = self.reservations.front().filter(|r| r.0 <= applied) {
+        while let Some(&(_, bytes)) = self
+            .reservations
+            .front()
+            .filter(|(index, _)| *index <= applied)
+        {
             self.reservations.pop_front();
             self.reserved_bytes -= bytes;
         }
@@ -142,7 +146,7 @@ impl Leader {
     ///
     /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
     /// response waits for a disk. Pending reads and leases always need heartbeat responses.
-    fn skips_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
+    fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
         let ticks = std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
         let is_skipped = has_grown
@@ -195,9 +199,8 @@ impl Group {
         );
         assert_eq!(self.vote(), Some(self.node), "a leader has its own vote");
         let last = self.log.last();
-        let peers = self.configuration.all().into_iter();
-        let peers = peers.filter(|&id| id != self.node);
-        let peers: Vec<NodeId> = peers.collect();
+        let mut peers = self.configuration.all();
+        peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
@@ -249,8 +252,7 @@ impl Group {
         }
     }
 
-    /// Scans the log for configuration changes after a restart, if this replica needs to know them. Until then, the kind of each
-    /// stored entry (command or configuration change) is unknown.
+    /// Scans the log for configuration changes after a restart, if this replica needs to know them.
     ///
     /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need the scan too:
     ///
@@ -297,7 +299,7 @@ impl Group {
         self.election.elapsed += 1;
         if self.election.elapsed >= self.limits.election_ticks {
             self.election.elapsed = 0;
-            let lacks_quorum = self.checks_quorum() && !self.has_live_quorum();
+            let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
             let steps_down = if self.is_recovering() {
                 self.has_lost_survivor()
             } else {
@@ -328,7 +330,7 @@ impl Group {
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
-            let is_skipped = leader.skips_heartbeats(self.log.last(), &self.limits);
+            let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
             if self.maybe_quiesce() {
                 return;
             }
@@ -363,7 +365,7 @@ impl Group {
     ///
     /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
     /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
-    fn checks_quorum(&self) -> bool {
+    fn needs_quorum_check(&self) -> bool {
         self.limits.check_quorum || self.pending_configuration().is_some()
     }
 
@@ -371,23 +373,23 @@ impl Group {
     ///
     /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its replica may have been
     /// deleted and be joining again. Such a replica keeps responding, but acknowledges no entries.
-    fn has_live_quorum(&mut self) -> bool {
+    fn check_quorum_active(&mut self) -> bool {
         let next = self.pending_configuration();
         let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
         let node = self.node;
-        let active = |id| {
+        let is_active = |id| {
             let peer = leader.peers.get(&id);
             let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_leaving(id)));
-            Some(id == node || peer.is_some_and(|p| p.recent_active))
+            Some(id == node || peer.is_some_and(|peer| peer.recent_active))
         };
-        let live = joint_vote(self.configuration.halves(), active) == VoteResult::Won;
+        let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
         for (_, peer) in &mut leader.peers {
             peer.recent_active = false;
         }
-        live
+        has_quorum
     }
 
     /// Sends a round of heartbeats. Each commit index is capped at the peer's match index, beyond which the logs may differ.
@@ -417,7 +419,7 @@ impl Group {
     /// Records that the peer is alive, and counts its response for the pending reads.
     pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
         if self.is_quiesced() {
-            return; // the group is quiesced, so the response is late; the peer gets a new heartbeat when the group wakes
+            return; // a late response: the peer gets a new heartbeat when the group wakes
         }
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {

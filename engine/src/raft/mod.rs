@@ -91,7 +91,7 @@ use self::persistence::Writes;
 use self::progress::Progress;
 use self::read_index::ReadMode;
 use self::rpc::Rpc;
-use self::terms::LAST_TERM;
+use self::terms::MAX_TERM;
 use self::timers::ElectionTimer;
 use crate::compat::messages;
 use crate::description::{Description, Standing};
@@ -151,7 +151,7 @@ pub struct Group {
     is_witness: bool,
     /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
     /// equals `membership.index`.
-    applied_change: Index,
+    applied_conf_index: Index,
 
     // Time and I/O
     election: ElectionTimer,
@@ -177,7 +177,7 @@ pub struct Group {
     format: NodeFormat,
     /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask for
     /// the leadership.
-    transferred_in: Term,
+    transferred_away_in: Term,
     /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
     /// Whether the replica was created by this process as an initial member with an empty log. Its disk may have been wiped.
@@ -219,12 +219,12 @@ impl Group {
             is_witness,
             mut membership,
         } = description;
-        // A joining replica has learned a committed index from its group, its *barrier*, and waits for a snapshot that covers it.
-        // `Standing::Lost` is the stored mark of a quarantined replica.
-        let barrier = membership.stored_barrier();
+        // A joining replica asks its group for a committed index, its *barrier*, and waits for a snapshot that covers it.
+        let stored_barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
-        let hard_state = Some(stored.hard_state).filter(|state| state.term <= LAST_TERM);
+        let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
+        // A replica whose disk may have lost votes or entries is *quarantined*. That includes one with an implausible term.
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
@@ -234,7 +234,7 @@ impl Group {
                 Some(Quarantine::default()),
             );
         } else if standing == Standing::Joining {
-            lifecycle.await_membership(Barrier::new(rng.random(), barrier), None);
+            lifecycle.await_membership(Barrier::new(rng.random(), stored_barrier), None);
         }
         if lifecycle.is_member() {
             // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
@@ -261,7 +261,7 @@ impl Group {
             matched: (Term::ZERO, Index::ZERO),
             configuration: Arc::new(membership.configuration()),
             is_witness,
-            applied_change: membership.index,
+            applied_conf_index: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
                 // With read leases, a replica promises not to vote for a while. A replica without a term has made no such promise.
@@ -294,7 +294,7 @@ impl Group {
                 supported: own.format,
                 retry_ticks: 0,
             },
-            transferred_in: Term::ZERO,
+            transferred_away_in: Term::ZERO,
             membership_request_elapsed: 0,
             is_new_initial_member,
             #[cfg(feature = "scenarios")]
@@ -375,7 +375,7 @@ impl Group {
     /// Returns the work that all steps since the last call have caused. `source` supplies stored entries and snapshots.
     pub fn take_effects(&mut self, source: &mut dyn Source) -> Effects {
         self.take_effects_buffer(source)
-            .map_or_else(Effects::default, |all| *all)
+            .map_or_else(Effects::default, |effects| *effects)
     }
 
     /// Takes `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
@@ -484,19 +484,18 @@ impl Group {
 
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
-        // After a restart, any entry that was neither scanned nor applied may be a configuration change: its kind is unknown.
-        // A leader commits nothing while such entries exist.
-        let had_unknown_kinds = self.log.has_unscanned_entries();
+        // After a restart, a leader commits nothing until each stored entry is applied or scanned for a configuration change.
+        let had_unscanned_entries = self.log.has_unscanned_entries();
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
         if lacked_state && !self.log.has_pending_snapshot() {
-            self.advance_join();
+            self.continue_join();
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.release_reservations(index);
         }
-        if had_unknown_kinds {
-            self.maybe_commit(); // the entries of unknown kind may all be applied now
+        if had_unscanned_entries {
+            self.maybe_commit(); // the unscanned entries may all be applied now
         }
         self.maybe_leave_joint();
         self.add_wiped_node_again(); // a node whose disk was wiped is removed first, and that change may be applied now
@@ -550,7 +549,7 @@ impl Group {
             self.respond_to_read(reader, Err(Refusal::NoLeader));
         }
         if has_transferred_leadership && !self.cannot_apply() {
-            self.transferred_in = self.hard_state.term;
+            self.transferred_away_in = self.hard_state.term;
         }
     }
 

@@ -182,7 +182,7 @@ impl Group {
     /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
-        self.history.is_unsaved |= self.barrier_to_store().is_some();
+        self.history.needs_write |= self.barrier_to_store().is_some();
         if term > self.term() {
             self.follow_term(term, None);
         }
@@ -236,7 +236,7 @@ impl Group {
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
-            // `has_unscanned_entries` is true after a restart, until the log has been scanned for configuration changes.
+            // After a restart, the unapplied changes are unknown until the log has been scanned.
             && !self.log.has_unscanned_entries()
             && self
                 .logged_configurations()
@@ -255,7 +255,7 @@ impl Group {
     ///
     /// It also holds for a witness whose join request reports a barrier, if the change adds no other voter. The request may be from
     /// an earlier replica of that witness, so the existing voters must remain able to confirm another barrier.
-    fn needs_no_barrier(&self, voter: NodeId, configuration: &Configuration) -> bool {
+    fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -265,34 +265,33 @@ impl Group {
             return true;
         }
         let added = configuration.voters.difference(&self.configuration.voters);
-        let is_only_added_voter = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let is_only_added_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let progress = leader.peers.get(&voter);
+        let join_round = leader.join_rounds.get(&voter);
         voter == self.node
-            || (leader.peers.get(&voter)).is_some_and(Progress::holds_own_addition)
-            || (is_only_added_voter
-                && leader
-                    .join_rounds
-                    .get(&voter)
-                    .is_some_and(|round| !round.lacks_barrier))
+            || progress.is_some_and(Progress::holds_own_addition)
+            || (is_only_added_witness && join_round.is_some_and(|round| !round.lacks_barrier))
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A change of the voters must meet three conditions:
+    /// A voter is *ready* if it needs no further barrier. A change of the voters must meet three conditions:
     ///
-    /// - A quorum of the present voters needs no barrier. While the change is pending, `issue_barrier_without_quorum` may refuse.
-    /// - At least one voter of `next` is not a witness and needs no barrier. A leader would otherwise send the witnesses no
-    ///   entries, and could confirm no read.
-    /// - A quorum of `next` needs no barrier, or a voter that meets the second condition is part of every quorum of `next`.
+    /// - A quorum of the present voters is ready. While the change is pending, `issue_barrier_without_quorum` may refuse.
+    /// - At least one voter of `next` is ready and is not a witness. A leader would otherwise send the witnesses no entries,
+    ///   and could confirm no read.
+    /// - A quorum of `next` is ready, or a voter that meets the second condition is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
-        let has_quorum_without_barriers =
-            |it: &Configuration| it.has_quorum_of(|id| self.needs_no_barrier(id, it));
+        let has_ready_quorum = |voters: &Configuration| {
+            voters.has_quorum_of(|id| self.is_known_ready_to_vote(id, voters))
+        };
         let mut ready_data_voters = next.all();
-        ready_data_voters.retain(|&id| next.may_lead(id) && self.needs_no_barrier(id, next));
+        ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
         let can_issue_afterwards = ready_data_voters
             .iter()
-            .any(|&id| has_quorum_without_barriers(next) || next.is_in_every_quorum(id));
+            .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));
         next.halves() == self.configuration.halves()
-            || (has_quorum_without_barriers(&self.configuration) && can_issue_afterwards)
+            || (has_ready_quorum(&self.configuration) && can_issue_afterwards)
     }
 }
 

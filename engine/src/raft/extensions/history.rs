@@ -18,7 +18,8 @@
 //! connection. A voter checks only some candidates (`Group::needs_check`). Responses need no check, because their senders have
 //! checked this replica.
 //!
-//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory.
+//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory. A replica that
+//! may have lost votes or entries is [quarantined](super::quarantine).
 
 use std::sync::Arc;
 
@@ -45,11 +46,11 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
     /// The leader's lineage, while the log still ends with entries that the leader will replace.
-    next_lineage: Option<Box<Lineage>>,
+    deferred_lineage: Option<Box<Lineage>>,
     /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
-    pub(in crate::raft) is_unsaved: bool,
-    /// A number that differs at each start of the replica. It is the nonce of its requests, and the seed of its marks.
-    random: u64,
+    pub(in crate::raft) needs_write: bool,
+    /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
+    nonce: u64,
     /// The term and the incarnation in which the present leader was checked.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
@@ -98,10 +99,10 @@ impl History {
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
-            next_lineage: None,
-            is_unsaved: false,
+            deferred_lineage: None,
+            needs_write: false,
             // The nonce is sent in a message field that normally holds a log index. The top bit distinguishes it from a real index.
-            random: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
+            nonce: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
             conflict: None,
@@ -110,7 +111,7 @@ impl History {
     }
 
     pub(in crate::raft) fn nonce(&self) -> u64 {
-        self.random
+        self.nonce
     }
 
     /// Whether a check or a conflict needs ticks.
@@ -119,21 +120,21 @@ impl History {
     }
 
     /// Returns the checks in progress, and restarts their timeout.
-    fn pending(&mut self) -> &mut PendingChecks {
+    fn touch_pending(&mut self) -> &mut PendingChecks {
         let pending = self.pending.get_or_insert_default();
         pending.idle_ticks = 0;
         pending
     }
 
     fn set_lineage(&mut self, lineage: Lineage) {
-        self.is_unsaved |= self.lineage != lineage;
+        self.needs_write |= self.lineage != lineage;
         self.lineage = lineage;
-        self.next_lineage = None;
+        self.deferred_lineage = None;
     }
 
     /// Adopts the leader's lineage, once an append or a snapshot has replaced the end of the log.
     pub(in crate::raft) fn on_tail_replaced(&mut self) {
-        if let Some(lineage) = self.next_lineage.take() {
+        if let Some(lineage) = self.deferred_lineage.take() {
             self.set_lineage(*lineage);
         }
     }
@@ -174,7 +175,7 @@ impl Group {
 
     /// Returns whether the stored membership and lineage must be written again, and clears that flag.
     pub(crate) fn take_metadata_changed(&mut self) -> bool {
-        std::mem::take(&mut self.history.is_unsaved)
+        std::mem::take(&mut self.history.needs_write)
     }
 
     /// Creates the mark of a new leader, which has just appended its first entry.
@@ -186,9 +187,9 @@ impl Group {
         }
         let mark = Mark {
             term: self.term(),
-            first: self.log.last(),
-            previous: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
-            random: (mix(self.history.random, self.term().0) >> 32) as u32,
+            first_index: self.log.last(),
+            previous_term: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
+            random: (mix(self.history.nonce, self.term().0) >> 32) as u32,
         };
         // The new lineage has the stored marks that describe this log, followed by the new mark.
         let own_lineage = self.history.lineage.limited_to_log(&self.log);
@@ -247,7 +248,7 @@ impl Group {
     /// Whether the message must wait until the sender's history has been checked.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
-            return false; // A replica that may have lost data (is quarantined) neither follows nor votes.
+            return false; // Such a replica neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.is_verified_leader(sender);
@@ -255,8 +256,7 @@ impl Group {
         let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
             return false;
         };
-        // A candidate is checked if the group has not recorded its incarnation, or if `has_skipped_term` holds.
-        let is_recorded =
+        let is_incarnation_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
         // The replica has seen the term of the candidate's last entry, but has no entry from it. It may have refused that term's
         // leader as a rival, so it checks the candidate. Otherwise:
@@ -265,7 +265,7 @@ impl Group {
         // 3. That node's log now ends with an entry of a newer term, so it wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
-        (!is_recorded || has_skipped_term)
+        (!is_incarnation_recorded || has_skipped_term)
             && self
                 .evidence(&self.history_summary())
                 .has_established_history()
@@ -292,7 +292,7 @@ impl Group {
             _ => true,
         };
         if may_defer {
-            let deferred = &mut self.history.pending().deferred;
+            let deferred = &mut self.history.touch_pending().deferred;
             if deferred.len() == MAX_DEFERRED_MESSAGES {
                 deferred.remove(0);
             }
@@ -302,11 +302,11 @@ impl Group {
 
     /// Requests a peer's summary, unless a request of this tick is still unanswered.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
-        if self.incarnation == 0 || self.history.pending().requested_peers.contains(&peer) {
+        if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
             return;
         }
-        self.history.pending().requested_peers.push(peer);
-        let nonce = self.history.random;
+        self.history.touch_pending().requested_peers.push(peer);
+        let nonce = self.history.nonce;
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
@@ -374,7 +374,7 @@ impl Group {
             summary,
             quarantined_lineage: self.is_quarantined().then_some(&self.history.lineage),
             recorded_incarnations: recorded_incarnations
-                .map(|(&node, &it)| (node, it))
+                .map(|(&node, &incarnation)| (node, incarnation))
                 .collect(),
             node_incarnation: (self.node, self.incarnation),
         }
@@ -413,13 +413,13 @@ impl Group {
         } else {
             self.relation(&own, sender, &reported, &theirs)
         };
-        let mut deferred = self.take_deferred(sender);
+        let deferred = self.take_deferred(sender);
         // This replica is an active member of the peer's history if that history lists it, and the peer has sent it a leader's
         // message or is already a rival. The listing alone is not enough: an operator's quorum recovery (`recovery.rs`) keeps an
         // excluded replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
-            self.is_rival(sender) || deferred.iter().any(|it| is_from_leader(&it.rpc));
-        let is_member =
+            self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
+        let is_active_member =
             is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
         match relation {
             // The summaries agree, but the peer's earlier append has contradicted a committed entry.
@@ -430,7 +430,7 @@ impl Group {
                 self.remove_rival(sender.node);
                 // A log that lacks an entry which this replica has acknowledged was rolled back. The replica must leave and rejoin.
                 if self.lacks_acknowledged_entry(sender.term, &theirs) {
-                    self.history.is_unsaved = true;
+                    self.history.needs_write = true;
                     return self.on_rollback(&reported);
                 }
                 let is_unexported =
@@ -448,19 +448,10 @@ impl Group {
                 };
                 self.adopt_peer_commit(sender.node, &theirs);
                 self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
-                // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of
-                // this replica. Within one history, such a candidate could not win (Raft §5.4.1).
-                deferred.retain(|it| {
-                    !is_from_candidate(&it.rpc)
-                        || !theirs.as_leader_if_electable_by(&own).contradicts(&own)
-                });
-                if theirs.leads {
-                    self.history.pending().verified_leader = Some((sender, Some(theirs.lineage)));
-                }
-                self.handle_deferred(deferred);
+                self.accept_peer(sender, &own, theirs, deferred);
             }
             Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
-            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_member) => {
+            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_active_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
                     sender.node,
@@ -472,6 +463,24 @@ impl Group {
             }
             Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
         }
+    }
+
+    /// Handles the deferred messages of a peer that has passed its check. If the peer leads, the replica may follow it from now on.
+    fn accept_peer(
+        &mut self,
+        sender: Sender,
+        own: &HistorySummary,
+        theirs: HistorySummary,
+        mut deferred: Vec<Incoming>,
+    ) {
+        // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of this
+        // replica. Within one history, such a candidate could not win (Raft §5.4.1).
+        let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
+        deferred.retain(|message| !(is_from_candidate(&message.rpc) && would_contradict()));
+        if theirs.leads {
+            self.history.touch_pending().verified_leader = Some((sender, Some(theirs.lineage)));
+        }
+        self.handle_deferred(deferred);
     }
 
     /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
@@ -486,8 +495,11 @@ impl Group {
         {
             return self.send_report(sender.node, Rpc::RemovalNotice);
         }
-        let own = (self.log.last_term(), self.log.last());
-        deferred.retain(|it| matches!(it.rpc, Rpc::RequestVote(request) if (request.last_term, request.last_index) < own));
+        let own_last = (self.log.last_term(), self.log.last());
+        deferred.retain(|message| match message.rpc {
+            Rpc::RequestVote(request) => (request.last_term, request.last_index) < own_last,
+            _ => false,
+        });
         self.handle_deferred(deferred);
     }
 
@@ -495,13 +507,13 @@ impl Group {
     ///
     /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
     /// so the term of a log's last entry shows the number of recoveries. The current term does not, because an excluded replica can
-    /// learn it from the other side. `is_member` says whether this node is an active member of the peer's history.
-    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_member: bool) -> bool {
-        let (own, theirs) = (
-            recovery_count(self.log.last_term()),
-            recovery_count(peer.last_term()),
-        );
-        own > theirs || (theirs > own && !is_member)
+    /// learn it from the other side. `is_active_member` says whether the peer's history still uses this node as a member.
+    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
+        let own_recoveries = recovery_count(self.log.last_term());
+        let peer_recoveries = recovery_count(peer.last_term());
+        let peer_is_excluded = own_recoveries > peer_recoveries;
+        let self_is_excluded = peer_recoveries > own_recoveries && !is_active_member;
+        peer_is_excluded || self_is_excluded
     }
 
     /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
@@ -509,9 +521,10 @@ impl Group {
     /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated summary
     /// therefore causes no false result.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
-        let has_current_nonce = leader.leads && leader.nonce == self.history.random;
+        let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
-        let is_acknowledged_in_term = mark.is_some_and(|mark| mark.first <= leader.acknowledged);
+        let is_acknowledged_in_term =
+            mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
         has_current_nonce && lacks_entry && !self.is_joining()
@@ -530,7 +543,7 @@ impl Group {
             self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
-        self.history.pending().verified_leader = Some((sender, None));
+        self.history.touch_pending().verified_leader = Some((sender, None));
         self.handle_deferred(deferred);
     }
 
@@ -540,8 +553,8 @@ impl Group {
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
     fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
-        let is_from_sender = |it: &mut Incoming| {
-            (it.sender.node, it.sender.incarnation) == (sender.node, sender.incarnation)
+        let is_from_sender = |message: &mut Incoming| {
+            (message.sender.node, message.sender.incarnation) == (sender.node, sender.incarnation)
         };
         match &mut self.history.pending {
             Some(pending) => {
@@ -569,7 +582,9 @@ impl Group {
         else {
             return;
         };
-        self.history.pending.take_if(|it| it.deferred.is_empty());
+        self.history
+            .pending
+            .take_if(|pending| pending.deferred.is_empty());
         if (sender.node, sender.term) != (leader, self.term()) {
             return;
         }
@@ -577,7 +592,7 @@ impl Group {
         if self.history.export == Export::Done {
             self.history.export = Export::Unneeded;
         }
-        self.history.next_lineage = None;
+        self.history.deferred_lineage = None;
         let own = &self.history.lineage;
         // `founding` is the random number of the leader that wrote entry 1. A replica with committed entries keeps its own.
         let lineage = if self.log.commit() > Index::ZERO {
@@ -586,7 +601,7 @@ impl Group {
             lineage
         } else {
             let lineage = lineage.unwrap_or_default();
-            if own.has_founding_of(&lineage) == Some(false) && self.log.last() > Index::ZERO {
+            if own.has_same_founding(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
                 // truncated now.
                 self.log.seal(); // Encodes the newest entries into a block first.
@@ -600,7 +615,7 @@ impl Group {
         // 2. The replica is elected, and commits those entries without marks.
         // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
         if lineage.rules_out(self.log.last(), self.log.last_term()) {
-            self.history.next_lineage = Some(Box::new(lineage));
+            self.history.deferred_lineage = Some(Box::new(lineage));
         } else {
             self.history.set_lineage(lineage);
         }

@@ -32,14 +32,14 @@ pub(crate) const RETAINED_MARKS: usize = 16;
 /// The maximum number of marks. A lineage grows to this size while a member is absent.
 pub(crate) const MAX_MARKS: usize = 256;
 
-/// The identity of one leader's term.
+/// The identity of one leader's term: its position in the log, and a random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub term: Term,
     /// The index of the leader's first entry.
-    pub first: Index,
-    /// The term of the entry before `first`. The log has no entry of a term between `previous` and `term`.
-    pub previous: Term,
+    pub first_index: Index,
+    /// The term of the entry before `first_index`. The log has no entry of a term between `previous_term` and `term`.
+    pub previous_term: Term,
     /// The number that the leader has drawn.
     pub random: u32,
 }
@@ -47,8 +47,8 @@ pub(crate) struct Mark {
 impl Mark {
     /// Whether a log with this mark cannot have an entry with this index and term. Terms in a log never decrease.
     fn rules_out(self, index: Index, term: Term) -> bool {
-        if index < self.first {
-            term > self.previous
+        if index < self.first_index {
+            term > self.previous_term
         } else {
             term < self.term
         }
@@ -68,10 +68,10 @@ impl Lineage {
     /// Returns the lineage with only the marks that are known to describe `log`. The others must be omitted because a follower
     /// stores its leader's lineage before it has all the entries.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
-        let committed = log.term(log.commit()).and_then(|term| self.mark_of(term));
+        let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
-            log.term(mark.first) == Some(mark.term)
-                || committed.is_some_and(|committed| mark.term <= committed.term)
+            log.term(mark.first_index) == Some(mark.term)
+                || commit_mark.is_some_and(|commit_mark| mark.term <= commit_mark.term)
         };
         Self {
             founding: self.founding,
@@ -90,15 +90,16 @@ impl Lineage {
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
-            let is_committed = marks[MAX_MARKS / 2].first <= commit;
-            marks.remove(if is_committed {
-                self.pinned_marks()
+            let is_older_half_committed = marks[MAX_MARKS / 2].first_index <= commit;
+            let (oldest, newest) = (self.pinned_mark_count(), MAX_MARKS - 1);
+            marks.remove(if is_older_half_committed {
+                oldest
             } else {
-                MAX_MARKS - 1
+                newest
             });
         }
         marks.push(mark);
-        let founding = (mark.first == Index(1)).then_some(mark.random);
+        let founding = (mark.first_index == Index(1)).then_some(mark.random);
         Self {
             founding: founding.or(self.founding),
             marks: marks.into(),
@@ -110,9 +111,9 @@ impl Lineage {
     /// `replicated` is the highest index that all members have.
     pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
         let may_prune =
-            self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first <= replicated;
+            self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first_index <= replicated;
         may_prune.then(|| {
-            let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_marks());
+            let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_mark_count());
             marks.drain(pinned..pinned + self.marks.len() - RETAINED_MARKS);
             Self {
                 founding: self.founding,
@@ -127,7 +128,7 @@ impl Lineage {
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
     /// 3. The replica mistakes its own group for a second founding.
-    fn pinned_marks(&self) -> usize {
+    fn pinned_mark_count(&self) -> usize {
         usize::from(self.founding.is_none())
     }
 
@@ -141,7 +142,7 @@ impl Lineage {
     }
 
     /// Returns whether both logs begin with the same entry, or `None` if either founding is unknown.
-    pub(in crate::raft) fn has_founding_of(&self, other: &Self) -> Option<bool> {
+    pub(in crate::raft) fn has_same_founding(&self, other: &Self) -> Option<bool> {
         Some(self.founding? == other.founding?)
     }
 
@@ -197,7 +198,7 @@ impl HistorySummary {
         let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
         other.lineage.mark_of(term).is_some()
             && later.len() >= RETAINED_MARKS / 2
-            && (self.lineage.mark_of(term).is_none() || later[0].previous != term)
+            && (self.lineage.mark_of(term).is_none() || later[0].previous_term != term)
     }
 
     /// Returns this summary with `leads` set if its log would win the vote of `other` (Raft §5.4.1).
@@ -215,16 +216,18 @@ impl HistorySummary {
     /// Only this log's committed entries count, unless it is a current leader's. A leader has all committed entries (Raft §5.4).
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
-        let first_entries = marks.map(|mark| (mark.first, mark.term));
-        let committed = first_entries.filter(|(first, _)| *first <= other.commit.0);
-        let mut committed = committed.chain([other.commit]);
+        let first_entries = marks.map(|mark| (mark.first_index, mark.term));
+        let (commit_index, _) = other.commit;
+        let mut committed = first_entries
+            .filter(|(index, _)| *index <= commit_index)
+            .chain([other.commit]);
         committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
     }
 
     /// Returns the marks that can prove a conflict: those of committed entries, or all marks if the replica leads.
     fn conclusive_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
-        marks.filter(|mark| self.leads || mark.first <= self.commit.0)
+        marks.filter(|mark| self.leads || mark.first_index <= self.commit.0)
     }
 }
 
@@ -285,7 +288,7 @@ impl Evidence<'_> {
     /// decide.
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
-        own.has_founding_of(other).unwrap_or_else(|| {
+        own.has_same_founding(other).unwrap_or_else(|| {
             let marks = &self.quarantined_lineage.unwrap_or(own).marks;
             let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
             let shares_incarnation = !self
@@ -308,9 +311,9 @@ impl Evidence<'_> {
 
     /// Whether this replica has recorded a different incarnation of the other replica's node.
     fn has_other_incarnation(&self, other: &Self) -> bool {
-        let mut recorded_incarnations = self.recorded_incarnations.iter();
-        recorded_incarnations
-            .any(|known| known.0 == other.node_incarnation.0 && *known != other.node_incarnation)
+        let (other_node, other_incarnation) = other.node_incarnation;
+        let mut recorded = self.recorded_incarnations.iter();
+        recorded.any(|&(node, incarnation)| node == other_node && incarnation != other_incarnation)
     }
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
