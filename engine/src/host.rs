@@ -10,7 +10,7 @@ mod addresses;
 mod applying;
 mod backup;
 mod balance;
-mod clock;
+mod timer;
 mod leadership;
 mod members;
 mod observer;
@@ -45,7 +45,7 @@ use self::shard_map::ShardMap;
 use self::snapshots::SnapshotQueues;
 use self::threads::Thread;
 pub use self::timeline::{Stage, Timeline};
-use self::turns::Turns;
+use self::turns::ShardRunner;
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::error::{ChangeMembershipError, ReadError, StartError};
@@ -55,7 +55,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, Supervision, TurnEffects, Uncounted};
+use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, Supervision, TurnEffects, RejoinPolicy};
 use crate::snapshot::SnapshotStore;
 use crate::start::Start;
 use crate::state_machine::{GroupError, StateMachine};
@@ -90,7 +90,7 @@ enum TickTask {
     /// A connection to this peer was established.
     PeerUp(NodeId),
     /// Makes these groups behave as on a full disk. See [`Host::decline_entries`].
-    Decline(Arc<BTreeSet<GroupId>>),
+    TreatAsFull(Arc<BTreeSet<GroupId>>),
 }
 
 /// Receives the state changes of peer connections. It is called on the transport's threads, so it must not block.
@@ -145,9 +145,9 @@ struct Inner<M: StateMachine> {
     /// The origin of the shards' clock.
     started_at: Instant,
     /// The mailbox of each shard.
-    shards: Vec<ShardMailbox<M>>,
+    mailboxes: Vec<ShardMailbox<M>>,
     /// Each shard's Raft state, and what is needed to run its turns.
-    turns: Vec<Turns<M>>,
+    runners: Vec<ShardRunner<M>>,
     /// Maps each group to its shard.
     shard_map: ShardMap,
     /// The time that each shard has spent working, by which groups are balanced across shards.
@@ -155,7 +155,7 @@ struct Inner<M: StateMachine> {
     /// The tasks that each shard runs at its next tick.
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,
     /// The queue of committed entries of each shard, and the state for applying them.
-    appliers: Vec<ApplyStage<M>>,
+    apply_stages: Vec<ApplyStage<M>>,
     snapshot_queues: SnapshotQueues,
     /// Pending reads of log entries that the shards do not have in memory.
     fetches: TaskQueue<Fetch>,
@@ -165,7 +165,7 @@ struct Inner<M: StateMachine> {
     /// For each group, the number of calls that wait for this node to join or leave it.
     membership_calls: Mutex<BTreeMap<GroupId, usize>>,
     /// Limits the bytes of local clients' pending proposals.
-    budget: Arc<Budget>,
+    proposal_budget: Arc<Budget>,
     /// Limits the disk space of log entries that are kept only for lagging peers.
     peer_budget: Arc<PeerBudget>,
     /// The state that the shards share with a control plane, which is the layer that manages the groups of a cluster.
@@ -186,32 +186,32 @@ struct Inner<M: StateMachine> {
 impl<M: StateMachine> Host<M> {
     /// Starts all groups that the log holds, and the threads that run them.
     pub fn start(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
-        Self::start_with(config, parts, Uncounted::Rejoins)
+        Self::start_with(config, parts, RejoinPolicy::Automatic)
     }
 
     /// Like [`Host::start`], but a replica that has lost its data waits for an operator instead of rejoining its group.
     #[doc(hidden)]
     pub fn start_without_rejoins(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
-        Self::start_with(config, parts, Uncounted::Stays)
+        Self::start_with(config, parts, RejoinPolicy::Manual)
     }
 
-    /// Starts the host. `lost_data_policy` says whether a replica that has lost its data rejoins its group automatically.
+    /// Starts the host. `rejoin_policy` says whether a replica that has lost its data rejoins its group automatically.
     fn start_with(
         config: Config,
         parts: Parts<M>,
-        lost_data_policy: Uncounted,
+        rejoin_policy: RejoinPolicy,
     ) -> Result<Self, StartError> {
         config.validate()?;
         let seed = config.seed.unwrap_or_else(rand::random);
         let count = config.shards as usize;
         let inner = Arc::new(Inner {
             started_at: Instant::now(),
-            shards: (0..count).map(|_| Mailbox::default()).collect(),
-            turns: (0..count).map(|_| Turns::new()).collect(),
+            mailboxes: (0..count).map(|_| Mailbox::default()).collect(),
+            runners: (0..count).map(|_| ShardRunner::new()).collect(),
             shard_map: ShardMap::default(),
             tick_tasks: (0..count).map(|_| Mutex::default()).collect(),
             busy_times: (0..count).map(|_| BusyTime::default()).collect(),
-            appliers: (0..count)
+            apply_stages: (0..count)
                 .map(|_| ApplyStage::new(&parts.machine))
                 .collect(),
             snapshot_queues: SnapshotQueues::new(),
@@ -219,7 +219,7 @@ impl<M: StateMachine> Host<M> {
             addresses: AddressBook::default(),
             leading: Leading::default(),
             membership_calls: Mutex::default(),
-            budget: Budget::new(config.queue_bytes),
+            proposal_budget: Budget::new(config.queue_bytes),
             peer_budget: Arc::new(
                 parts
                     .snapshots
@@ -247,7 +247,7 @@ impl<M: StateMachine> Host<M> {
         };
         let mut shards = start.new_shards(
             seed,
-            lost_data_policy,
+            rejoin_policy,
             &inner.peer_budget,
             &inner.supervision,
         );
@@ -275,7 +275,7 @@ impl<M: StateMachine> Host<M> {
         for index in 0..host.inner.config.reader_threads {
             host.spawn(Thread::Reader(index), |inner| inner.run_reader())?;
         }
-        host.spawn(Thread::Clock, |inner| inner.run_clock())?;
+        host.spawn(Thread::Timer, |inner| inner.run_timer())?;
         host.inner.parts.transport.set_observer(observer);
         Ok(host)
     }
@@ -359,7 +359,7 @@ impl<M: StateMachine> Host<M> {
         for tick_tasks in &self.inner.tick_tasks {
             tick_tasks
                 .lock()
-                .push(TickTask::Decline(Arc::clone(groups)));
+                .push(TickTask::TreatAsFull(Arc::clone(groups)));
         }
     }
 
@@ -423,8 +423,8 @@ impl<M: StateMachine> Host<M> {
     pub fn shut_down(&self) -> Result<(), M::Error> {
         self.inner.stopping.store(true, Ordering::Release);
         self.inner.parts.transport.shut_down();
-        for shard in &self.inner.shards {
-            shard.close();
+        for mailbox in &self.inner.mailboxes {
+            mailbox.close();
         }
         self.inner.snapshot_queues.close();
         self.inner.fetches.close();
@@ -449,20 +449,20 @@ impl<M: StateMachine> Drop for Host<M> {
 }
 
 /// Converts the time since the host's start into a reading of the shards' clock, whose unit is a thousandth of a tick.
-fn moment(since_start: Duration, tick: Duration) -> Moment {
+fn to_shard_time(since_start: Duration, tick: Duration) -> Moment {
     let thousandths = since_start.as_nanos().saturating_mul(1000) / tick.as_nanos().max(1);
     Moment(u64::try_from(thousandths).unwrap_or(u64::MAX))
 }
 
 impl<M: StateMachine> Inner<M> {
     fn shard_of(&self, group: GroupId) -> usize {
-        self.shard_map.get(group, self.shards.len())
+        self.shard_map.get(group, self.mailboxes.len())
     }
 
     /// Pushes an input into the mailbox of a group's shard. Fails if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
-        let push = |shard_id: usize| self.shards[shard_id].push(input).map_err(drop);
-        self.shard_map.with(group, self.shards.len(), push)
+        let push = |shard_id: usize| self.mailboxes[shard_id].push(input).map_err(drop);
+        self.shard_map.with_shard_of(group, self.mailboxes.len(), push)
     }
 
     /// Sends a request to the shard of a group, and waits for its reply. `None` if the shard has stopped.
@@ -479,8 +479,8 @@ impl<M: StateMachine> Inner<M> {
 
     /// Puts an input into the mailbox of each shard.
     fn broadcast(&self, input: impl Fn() -> ShardInput<Proposal<M>, Read>) {
-        for shard in &self.shards {
-            if shard.push(input()).is_err() {
+        for mailbox in &self.mailboxes {
+            if mailbox.push(input()).is_err() {
                 tracing::debug!("an input for all shards was dropped: the host is stopping");
             }
         }
@@ -531,7 +531,7 @@ impl<M: StateMachine> Inner<M> {
         });
         let unsent = if effects.send.is_empty() {
             Vec::new()
-        } else if effects.send.len() > MAX_DEFERRED_MESSAGES || self.turns[shard_id].is_busy() {
+        } else if effects.send.len() > MAX_DEFERRED_MESSAGES || self.runners[shard_id].is_busy() {
             transport.send(effects.send)
         } else {
             transport.send_deferring(effects.send, &|envelope| shard.may_defer(envelope))
@@ -540,7 +540,7 @@ impl<M: StateMachine> Inner<M> {
             transport.send_snapshot(envelope);
         }
         // A small batch of committed entries is returned instead of queued. This thread applies it after sending the responses.
-        let inline_apply_tasks = self.queue_applies(shard_id, effects.apply);
+        let inline_apply_tasks = self.queue_apply_tasks(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
                 break; // stopping
@@ -582,7 +582,7 @@ impl<M: StateMachine> Inner<M> {
     /// Otherwise later requests, which go to the new mailbox, would overtake them.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
-            if self.shards[to].push_all(inputs).is_err() {
+            if self.mailboxes[to].push_all(inputs).is_err() {
                 tracing::debug!("an input for another shard was dropped: the host is stopping");
             }
         };
@@ -590,9 +590,9 @@ impl<M: StateMachine> Inner<M> {
             return push(vec![input]);
         };
         let group = moved.group();
-        self.shard_map.set(group, to, self.shards.len(), || {
+        self.shard_map.set(group, to, self.mailboxes.len(), || {
             let mut inputs = vec![input];
-            inputs.extend(self.shards[from].extract(|input| input.group() == Some(group)));
+            inputs.extend(self.mailboxes[from].extract(|input| input.group() == Some(group)));
             push(inputs);
         });
         self.metrics.moved.inc();

@@ -15,7 +15,7 @@
 mod apply_budget;
 mod bootstrap;
 mod cache_budget;
-mod clocks;
+mod ticks;
 mod durability;
 mod effects;
 mod exports;
@@ -27,7 +27,7 @@ mod moving;
 mod pacing;
 mod peer_budget;
 mod peer_silence;
-mod preferred;
+mod leader_transfers;
 mod recovery;
 mod refill;
 mod rejoining;
@@ -57,10 +57,10 @@ pub use self::effects::{
 };
 pub use self::fetches::{Fetch, Fetched};
 pub use self::moving::Moved;
-use self::moving::Moving;
+use self::moving::PendingMove;
 #[doc(hidden)]
 pub use self::peer_budget::{Backlog, PeerBudget};
-pub(crate) use self::rejoining::Uncounted;
+pub(crate) use self::rejoining::RejoinPolicy;
 use self::removal::{OrphanSnapshots, PendingRemoval};
 use self::replica::Replica;
 use self::replicas::Replicas;
@@ -146,26 +146,26 @@ pub struct Shard<P, R> {
     /// Pending deletions of snapshots that arrived for groups without a replica here.
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
-    left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
+    left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// Empty writes of the previous turn, each with its group and its write number. They had no batch to wait for, so the next turn
     /// reports them as durable.
     writes_without_batch: Vec<(GroupId, u64)>,
     /// Snapshot installations of the previous turn that had no batch to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The group that is moving to another shard.
-    moving: Option<Moving<P, R>>,
+    moving: Option<PendingMove<P, R>>,
     /// Groups that have moved away, each with its destination shard.
     moved: BTreeMap<GroupId, u32>,
 }
 
 impl<P, R> Shard<P, R> {
-    /// Creates an empty shard. `keeps_state` is whether the state machine's flushed state survives a restart.
+    /// Creates an empty shard. `is_state_persistent` is whether the state machine's flushed state survives a restart.
     /// `seed` initializes the random election timeouts and the request numbers.
-    pub fn new(id: u32, config: Config, log: Arc<dyn Log>, keeps_state: bool, seed: u64) -> Self {
+    pub fn new(id: u32, config: Config, log: Arc<dyn Log>, is_state_persistent: bool, seed: u64) -> Self {
         Self {
             id,
             groups: Replicas::default(),
-            turn: Turn::new(id, config, log, keeps_state, seed),
+            turn: Turn::new(id, config, log, is_state_persistent, seed),
             queue: RunQueue::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
@@ -175,7 +175,7 @@ impl<P, R> Shard<P, R> {
             removals: Vec::new(),
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
-            left: BTreeMap::new(),
+            left_groups: BTreeMap::new(),
             writes_without_batch: Vec::new(),
             installs_without_batch: Vec::new(),
             moving: None,
@@ -519,7 +519,7 @@ impl<P, R> Shard<P, R> {
                 ..GroupWrite::new(group)
             });
         }
-        let mut writes = Writes::new(writes);
+        let mut writes = MergedWrites::new(writes);
         for group in std::mem::take(&mut self.turn.dirty) {
             // A visit has no input. It only collects the replica's effects.
             self.queue.push(group, Step::Visit);
@@ -543,7 +543,7 @@ impl<P, R> Shard<P, R> {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
             // The node tracks whether several groups compete for the log.
-            self.turn.supervision.writers.on_batch(&writes);
+            self.turn.supervision.log_writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
             self.in_flight.push_back(batch);
@@ -573,14 +573,14 @@ impl<P, R> Shard<P, R> {
 }
 
 /// The writes of one turn, merged into one for each group.
-struct Writes {
+struct MergedWrites {
     all: Vec<GroupWrite>,
     /// The positions in `all` of the writes that create, remove or describe a group. A linear search for each write would take
     /// quadratic time after a bootstrap of thousands of groups.
     with_meta: BTreeMap<GroupId, usize>,
 }
 
-impl Writes {
+impl MergedWrites {
     /// Starts with the writes that create, remove or describe groups.
     fn new(with_meta: Vec<GroupWrite>) -> Self {
         let positions = with_meta.iter().enumerate();

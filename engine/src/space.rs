@@ -28,7 +28,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 pub use self::claim::Claim;
-use self::claim::Claims;
+use self::claim::ClaimTable;
 pub use self::loans::Purpose;
 pub use self::priority::{Priority, RESERVE_BYTES, Volume};
 pub use self::slots::{Slot, Slots};
@@ -60,10 +60,10 @@ pub struct Account {
     full_reserve_bytes: u64,
     /// Never locked during I/O.
     ledger: Mutex<Ledger>,
-    /// The reserve as of the last measurement. It is atomic, like `balance_bytes`, so that client requests need no lock.
+    /// The reserve as of the last measurement. It is atomic, like `free_bytes_with_loans`, so that client requests need no lock.
     reserve_bytes: AtomicU64,
     /// The free bytes available to puts and log entries, as of the last measurement. Loans count as free.
-    balance_bytes: AtomicU64,
+    free_bytes_with_loans: AtomicU64,
 }
 
 /// The account's mutable state.
@@ -72,7 +72,7 @@ struct Ledger {
     volume: Volume,
     /// The bytes of applied entries that the store has yet to write.
     unstored_bytes: u64,
-    claims: Claims,
+    claims: ClaimTable,
     /// The loans that were granted for files whose writing has not started.
     unstarted_loans: BTreeMap<GroupId, Weak<Claim>>,
     /// The groups that cannot commit without this node, so that their entries may use the reserve.
@@ -94,7 +94,7 @@ impl Ledger {
     }
 
     /// Fails, and counts a refusal, if more bytes are needed than are available.
-    fn check(&mut self, needed_bytes: u64, available_bytes: u64) -> Result<(), NoRoom> {
+    fn check_fits(&mut self, needed_bytes: u64, available_bytes: u64) -> Result<(), NoRoom> {
         if needed_bytes <= available_bytes {
             return Ok(());
         }
@@ -119,13 +119,13 @@ impl Account {
             ledger: Mutex::new(Ledger {
                 volume: Volume::UNLIMITED,
                 unstored_bytes: 0,
-                claims: Claims::default(),
+                claims: ClaimTable::default(),
                 unstarted_loans: BTreeMap::new(),
                 dependent_groups: Arc::default(),
                 refusals: 0,
             }),
             reserve_bytes: AtomicU64::new(0),
-            balance_bytes: AtomicU64::new(u64::MAX),
+            free_bytes_with_loans: AtomicU64::new(u64::MAX),
         };
         account.measure();
         Arc::new(account)
@@ -150,9 +150,9 @@ impl Account {
         // A loan may have ended during the measurement, which then still counts its file as used. The larger total is therefore
         // taken.
         let lent = ledger.claims.totals().lent_bytes.max(lent_before);
-        let balance = loans::balance(ledger.free_bytes(), lent, reserve);
+        let free_bytes_with_loans = loans::free_bytes_with_loans(ledger.free_bytes(), lent, reserve);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
-        self.balance_bytes.store(balance, Ordering::Relaxed);
+        self.free_bytes_with_loans.store(free_bytes_with_loans, Ordering::Relaxed);
         ledger.volume
     }
 
@@ -204,7 +204,7 @@ impl Account {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
             Priority::Freeing => self.ledger.lock().free_bytes(),
             Priority::Entries | Priority::SharedEntries | Priority::Puts => {
-                self.balance_bytes.load(Ordering::Relaxed)
+                self.free_bytes_with_loans.load(Ordering::Relaxed)
             }
             Priority::Optional | Priority::Spare => self.ledger.lock().unclaimed_bytes(),
         }
@@ -229,8 +229,8 @@ impl Account {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
             Priority::Freeing => ledger.free_bytes(),
             Priority::Entries | Priority::SharedEntries => {
-                let balance = self.balance_bytes.load(Ordering::Relaxed);
-                balance.saturating_sub(ledger.claims.totals().unwritten_bytes)
+                let free_bytes_with_loans = self.free_bytes_with_loans.load(Ordering::Relaxed);
+                free_bytes_with_loans.saturating_sub(ledger.claims.totals().unwritten_bytes)
             }
             Priority::Puts | Priority::Optional | Priority::Spare => ledger.unclaimed_bytes(),
         };

@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::StartError;
 use crate::raft::effects::Snapshot;
-use crate::shard::{Loaded, PeerBudget, Shard, Supervision, Uncounted};
+use crate::shard::{Loaded, PeerBudget, Shard, Supervision, RejoinPolicy};
 use crate::snapshot::{SnapshotStore, delete_snapshots, restore};
 use crate::state_machine::{StateError, StateMachine};
 use crate::traits::{Log, StoredGroup};
@@ -24,12 +24,12 @@ pub(crate) struct Start<'a, M> {
 }
 
 impl<M: StateMachine> Start<'_, M> {
-    /// Creates the node's shards, without groups. `uncounted` is the policy for a replica that has lost its data. All shards share
+    /// Creates the node's shards, without groups. `rejoin_policy` is the policy for a replica that has lost its data. All shards share
     /// `peer_budget`, which limits the entries kept for lagging peers, and `supervision`, the state of the control plane.
     pub fn new_shards<P, R>(
         &self,
         seed: u64,
-        uncounted: Uncounted,
+        rejoin_policy: RejoinPolicy,
         peer_budget: &Arc<PeerBudget>,
         supervision: &Arc<Supervision>,
     ) -> Vec<Shard<P, R>> {
@@ -43,7 +43,7 @@ impl<M: StateMachine> Start<'_, M> {
             let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
                 .with_no_client_data_predicate(move |command| command_classifier.is_upkeep(command))
-                .with_uncounted_policy(uncounted)
+                .with_rejoin_policy(rejoin_policy)
                 .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(peer_budget))
         };

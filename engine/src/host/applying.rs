@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::snapshots::Work;
+use super::snapshots::SnapshotWork;
 use super::{Inner, Proposal, Stage as LatencyPhase};
 use crate::apply::{Applied, Applier};
 use crate::mailbox::Mailbox;
@@ -28,7 +28,7 @@ const MAX_INLINE_BYTES: usize = 1 << 20;
 const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
 const MAX_TRY_APPLY_ENTRIES: u64 = 64;
 
-type Round<M> =
+type RoundResult<M> =
     Result<Applied<Proposal<M>, <M as StateMachine>::Output>, <M as StateMachine>::Error>;
 type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
 
@@ -86,14 +86,14 @@ impl<M: StateMachine> ApplyStage<M> {
 
 impl<M: StateMachine> Inner<M> {
     /// Queues a shard's tasks for the stage's thread, or returns them if they should run in [`Self::apply_inline`].
-    pub(super) fn queue_applies(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
+    pub(super) fn queue_apply_tasks(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
                 // `Save` captures the state for a snapshot, which needs a snapshot thread that is waiting to write it. If there is
-                // none, the task is dropped. `Work::Begin` makes the next free snapshot thread request it again.
+                // none, the task is dropped. `SnapshotWork::Begin` makes the next free snapshot thread request it again.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.reserve_waiting_thread(*group) => {
-                    if !self.push_snapshot_work(Work::Begin(*group)) {
+                    if !self.push_snapshot_work(SnapshotWork::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
                     }
                     return false;
@@ -109,7 +109,7 @@ impl<M: StateMachine> Inner<M> {
             true
         });
         self.metrics.committed.inc_by(entries);
-        let stage = &self.appliers[shard_id];
+        let stage = &self.apply_stages[shard_id];
         let machine = &self.parts.machine;
         let is_short = if machine.applies_inline() {
             bytes <= MAX_INLINE_BYTES && entries <= stage.inline_entries.load(Ordering::Relaxed)
@@ -140,13 +140,13 @@ impl<M: StateMachine> Inner<M> {
         });
         if let Some(task) = remainder {
             let should_wake = true;
-            self.appliers[shard_id].queue(vec![task], should_wake);
+            self.apply_stages[shard_id].queue(vec![task], should_wake);
         }
     }
 
     /// The body of the stage's thread. Returns when the shard has stopped.
     pub(super) fn run_applier(&self, shard_id: usize) {
-        let stage = &self.appliers[shard_id];
+        let stage = &self.apply_stages[shard_id];
         let mut tasks = Vec::new();
         while stage.mailbox.take(&mut tasks, None) {
             let (begin, count) = (Instant::now(), tasks.len());
@@ -161,9 +161,9 @@ impl<M: StateMachine> Inner<M> {
     fn apply_round(
         &self,
         shard_id: usize,
-        run: impl FnOnce(&mut Applier<M, Proposal<M>>) -> Round<M>,
+        run: impl FnOnce(&mut Applier<M, Proposal<M>>) -> RoundResult<M>,
     ) {
-        let stage = &self.appliers[shard_id];
+        let stage = &self.apply_stages[shard_id];
         let begin = Instant::now();
         *stage.round_start.lock() = Some(begin);
         let round = stage.applier.lock().as_mut().map(run);
@@ -219,7 +219,7 @@ impl<M: StateMachine> Inner<M> {
         let detached =
             detached.map(|(group, apply_state)| ShardInput::Detached(group, apply_state));
         let is_shard_running =
-            self.shards[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
+            self.mailboxes[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
         let completions = round.completions.into_iter();
         self.send_responses(
             completions

@@ -131,10 +131,10 @@ impl<M: StateMachine> Inner<M> {
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
         // The query can miss a group that moves between the host's event loops (shards), so it counts only if no group has moved.
-        let moves = self.shard_map.moves();
+        let move_count = self.shard_map.move_count();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());
-        is_gone && moves == self.shard_map.moves()
+        is_gone && move_count == self.shard_map.move_count()
     }
 }
 

@@ -60,8 +60,8 @@ impl Balancer {
             .collect();
         if let Some((from, to, share)) = plan_move(&loads)
             // A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
-            && inner.appliers[to as usize].busy_for() < inner.config.tick
-            && (inner.shards[from].push(ShardInput::Relieve(to, share))).is_err()
+            && inner.apply_stages[to as usize].busy_for() < inner.config.tick
+            && (inner.mailboxes[from].push(ShardInput::Relieve(to, share))).is_err()
         {
             tracing::debug!("a rebalancing request was dropped: the host is stopping");
         }

@@ -128,7 +128,7 @@ impl<M: StateMachine> Host<M> {
         groups: Vec<(GroupId, Membership)>,
         request: impl Fn(GroupId, Membership, Reply<T>) -> ShardInput<Proposal<M>, Read>,
     ) -> Vec<(GroupId, oneshot::Receiver<T>)> {
-        let mut inputs: Vec<_> = self.inner.shards.iter().map(|_| Vec::new()).collect();
+        let mut inputs: Vec<_> = self.inner.mailboxes.iter().map(|_| Vec::new()).collect();
         let mut responses = Vec::with_capacity(groups.len());
         for (group, membership) in groups {
             let (sender, receiver) = oneshot::channel();
@@ -137,8 +137,8 @@ impl<M: StateMachine> Host<M> {
             inputs[self.inner.shard_of(group)].push(input);
             responses.push((group, receiver));
         }
-        for (shard, inputs) in self.inner.shards.iter().zip(inputs) {
-            drop(shard.push_all(inputs)); // a stopping shard drops the requests, which closes their channels
+        for (mailbox, inputs) in self.inner.mailboxes.iter().zip(inputs) {
+            drop(mailbox.push_all(inputs)); // a stopping shard drops the requests, which closes their channels
         }
         responses
     }

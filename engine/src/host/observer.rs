@@ -39,8 +39,8 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     /// Tells a shard that its log writes are durable, up to the write batch with the sequence number `ticket`.
     fn on_durable(&self, shard: u32, ticket: u64) {
         if let Some(inner) = self.0.upgrade()
-            && let Some(shard) = inner.shards.get(shard as usize)
-            && shard.push(ShardInput::Durable(ticket)).is_err()
+            && let Some(mailbox) = inner.mailboxes.get(shard as usize)
+            && mailbox.push(ShardInput::Durable(ticket)).is_err()
         {
             tracing::debug!("a report of durable writes was dropped: the host is stopping");
         }
@@ -52,7 +52,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
         if let Some(inner) = self
             .0
             .upgrade()
-            .filter(|inner| shard_id < inner.shards.len())
+            .filter(|inner| shard_id < inner.mailboxes.len())
         {
             inner.push_and_run(shard_id, || self.on_durable(shard, ticket));
         }
@@ -87,9 +87,9 @@ impl<M: StateMachine> Inner<M> {
         {
             return push(first, envelopes);
         }
-        let capacity_per_shard = (envelopes.len() / self.shards.len()).next_power_of_two();
+        let capacity_per_shard = (envelopes.len() / self.mailboxes.len()).next_power_of_two();
         let mut by_shard: Vec<Vec<Envelope>> = self
-            .shards
+            .mailboxes
             .iter()
             .map(|_| Vec::with_capacity(capacity_per_shard))
             .collect();
@@ -108,15 +108,15 @@ impl<M: StateMachine> Inner<M> {
     fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,
-            bytes: self.config.queue_bytes / self.shards.len(),
+            bytes: self.config.queue_bytes / self.mailboxes.len(),
         };
         let count = envelopes.len();
         let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
         let (input, weight) = (ShardInput::Messages(envelopes), Weight { count, bytes });
         if let Err((ShardInput::Messages(refused), _)) =
-            self.shards[shard_id].push_bounded(input, Lane::Messages, weight, limit)
+            self.mailboxes[shard_id].push_bounded(input, Lane::Messages, weight, limit)
         {
-            let kept = self.turns[shard_id].wake_ups.keep(refused);
+            let kept = self.runners[shard_id].wake_ups.set_aside(refused);
             self.metrics.dropped_messages.inc_by((count - kept) as u64);
         }
     }

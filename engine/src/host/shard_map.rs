@@ -14,21 +14,21 @@ pub(super) struct ShardMap {
     /// The groups that are not on their default shard.
     moved: RwLock<BTreeMap<GroupId, usize>>,
     /// The number of moves so far.
-    moves: AtomicU64,
+    move_count: AtomicU64,
 }
 
 impl ShardMap {
     /// Returns a group's shard. `shards` is the number of shards.
     pub fn get(&self, group: GroupId, shards: usize) -> usize {
         let default_shard = group.0 as usize % shards;
-        if self.moves() == 0 {
+        if self.move_count() == 0 {
             return default_shard;
         }
-        self.with(group, shards, |shard| shard)
+        self.with_shard_of(group, shards, |shard| shard)
     }
 
     /// Calls `push`, which queues an input, with the group's shard. The group cannot move meanwhile, so its inputs stay in order.
-    pub fn with<T>(&self, group: GroupId, shards: usize, push: impl FnOnce(usize) -> T) -> T {
+    pub fn with_shard_of<T>(&self, group: GroupId, shards: usize, push: impl FnOnce(usize) -> T) -> T {
         let moved = self.moved.read();
         push(
             moved
@@ -47,11 +47,11 @@ impl ShardMap {
         } else {
             moved.insert(group, shard);
         }
-        self.moves.fetch_add(1, Ordering::Release);
+        self.move_count.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the number of moves so far. A query of all shards may have missed a group if this number changed meanwhile.
-    pub fn moves(&self) -> u64 {
-        self.moves.load(Ordering::Acquire)
+    pub fn move_count(&self) -> u64 {
+        self.move_count.load(Ordering::Acquire)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A snapshot is written from a *view*, which is a point-in-time copy of a group's state:
 //!
-//! 1. The group's shard (its event loop) finds that a snapshot is due, and queues [`Work::Begin`].
+//! 1. The group's shard (its event loop) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
 //! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
 //! 3. The shard has the view taken between two applied entries, and the waiting thread writes it.
 //!
@@ -29,14 +29,14 @@ use crate::traits::LogError;
 use crate::types::GroupId;
 
 /// An item in the queue of the snapshot threads.
-pub(super) enum Work {
+pub(super) enum SnapshotWork {
     /// A snapshot of this group is due, and its view has not been taken yet.
     Begin(GroupId),
     /// Any other work.
     Task(SnapshotTask),
 }
 
-impl Work {
+impl SnapshotWork {
     /// Adds the work to `queue`. Returns false if the host is stopping.
     fn enqueue(self, queue: &TaskQueue<Self>) -> bool {
         match self {
@@ -59,9 +59,9 @@ struct ViewRequest {
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
     /// Work that has not yet been classified by the size of its group. Small groups have their own threads (`small.rs`).
-    unclassified: TaskQueue<Work>,
+    unclassified: TaskQueue<SnapshotWork>,
     /// Work for the regular snapshot threads.
-    large: TaskQueue<Work>,
+    large: TaskQueue<SnapshotWork>,
     /// The pending request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
 }
@@ -76,7 +76,7 @@ impl SnapshotQueues {
     }
 
     /// Reserves the thread that is waiting for the group's view. Returns false if there is none, or if it is already reserved. The
-    /// caller must then queue [`Work::Begin`] instead of taking a view.
+    /// caller must then queue [`SnapshotWork::Begin`] instead of taking a view.
     pub fn reserve_waiting_thread(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
@@ -102,10 +102,10 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Runs one work item, and reports its outcome to the group's shard.
-    fn run_snapshot_work(&self, work: Work) {
+    fn run_snapshot_work(&self, work: SnapshotWork) {
         let task = match work {
-            Work::Task(task) => Some(task),
-            Work::Begin(group) => self.begin_save(group),
+            SnapshotWork::Task(task) => Some(task),
+            SnapshotWork::Begin(group) => self.begin_save(group),
         };
         let Some(task) = task else {
             return; // stopping
@@ -145,7 +145,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Queues work for the snapshot threads. Returns false if the host is stopping.
-    pub(super) fn push_snapshot_work(&self, work: Work) -> bool {
+    pub(super) fn push_snapshot_work(&self, work: SnapshotWork) -> bool {
         // A size limit of zero means that no group counts as small.
         if self.parts.machine.small_snapshot_bytes() == 0 {
             work.enqueue(&self.snapshot_queues.large)
@@ -169,7 +169,7 @@ impl<M: StateMachine> Inner<M> {
         };
         match request {
             Some(request) => request.reply.send(task).is_ok(),
-            None => self.push_snapshot_work(Work::Task(task)),
+            None => self.push_snapshot_work(SnapshotWork::Task(task)),
         }
     }
 }

@@ -22,7 +22,7 @@ const SLOW_PERIOD: Duration = Duration::from_secs(5);
 
 /// The stall state of one shard.
 #[derive(Default)]
-pub(super) struct Stall {
+pub(super) struct StallState {
     /// How much longer the shard counts as stalled because of its last stalled write.
     remaining_stall_time: Duration,
     /// Whether the shard is included in the host's count of stalled shards.
@@ -38,7 +38,7 @@ impl<M: StateMachine> Host<M> {
         inner.stalled_shards.load(Ordering::Relaxed) > 0
             || (inner.parts.machine.applies_inline()
                 && inner
-                    .appliers
+                    .apply_stages
                     .iter()
                     .any(|stage| inner.is_apply_stuck(stage)))
     }
@@ -54,7 +54,7 @@ impl<M: StateMachine> Host<M> {
 impl<M: StateMachine> Inner<M> {
     /// Updates a shard's stall state. `log_wait_ticks` is the age of its oldest unfinished log write. That age is counted in ticks,
     /// so that a pause of the process is not a stall.
-    pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut Stall) {
+    pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut StallState) {
         let tick = self.config.tick;
         let waited = tick.saturating_mul(u32::try_from(log_wait_ticks).unwrap_or(u32::MAX));
         let timeout = self.election_timeout().max(MIN_LOG_TIMEOUT);
@@ -67,7 +67,7 @@ impl<M: StateMachine> Inner<M> {
             stall.remaining_stall_time.saturating_sub(tick)
         };
         let is_stalled =
-            !stall.remaining_stall_time.is_zero() || self.is_apply_stuck(&self.appliers[shard_id]);
+            !stall.remaining_stall_time.is_zero() || self.is_apply_stuck(&self.apply_stages[shard_id]);
         let was_stalled = std::mem::replace(&mut stall.is_counted, is_stalled);
         if is_stalled && !was_stalled {
             self.stalled_shards.fetch_add(1, Ordering::Relaxed);

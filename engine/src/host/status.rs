@@ -19,7 +19,7 @@ impl<M: StateMachine> Host<M> {
             (groups.is_empty() || !shard_groups.is_empty())
                 .then(|| ShardInput::Status(shard_groups, reply))
         };
-        let mut all = self.gather(request).await;
+        let mut all = self.query_shards(request).await;
         all.sort_by_key(|status| status.group);
         all
     }
@@ -28,24 +28,24 @@ impl<M: StateMachine> Host<M> {
     /// that the caller considers reachable.
     pub async fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
         let mut all = self
-            .gather(|_, reply| Some(ShardInput::Survey(reached.to_vec(), reply)))
+            .query_shards(|_, reply| Some(ShardInput::Survey(reached.to_vec(), reply)))
             .await;
         all.sort_by_key(|summary| summary.group);
         all
     }
 
     /// Queries the shards, and repeats the query if a group has moved between them meanwhile.
-    async fn gather<T: Send + 'static>(
+    async fn query_shards<T: Send + 'static>(
         &self,
         request: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,
     ) -> Vec<T> {
         loop {
-            let moves = self.inner.shard_map.moves();
+            let move_count = self.inner.shard_map.move_count();
             let mut responses = Vec::new();
-            for (shard_id, shard) in self.inner.shards.iter().enumerate() {
+            for (shard_id, mailbox) in self.inner.mailboxes.iter().enumerate() {
                 let (sender, receiver) = oneshot::channel();
                 let input = request(shard_id, Box::new(move |items| drop(sender.send(items))));
-                if input.is_some_and(|input| shard.push(input).is_ok()) {
+                if input.is_some_and(|input| mailbox.push(input).is_ok()) {
                     responses.push(receiver);
                 }
             }
@@ -53,7 +53,7 @@ impl<M: StateMachine> Host<M> {
             for response in responses {
                 all.extend(response.await.unwrap_or_default());
             }
-            if moves == self.inner.shard_map.moves() {
+            if move_count == self.inner.shard_map.move_count() {
                 return all;
             }
         }

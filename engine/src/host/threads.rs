@@ -24,7 +24,7 @@ pub(super) enum Thread {
     /// Reads old entries from the log.
     Reader(u32),
     /// Calls [`StateMachine::on_time`], and balances the shards.
-    Clock,
+    Timer,
 }
 
 impl fmt::Display for Thread {
@@ -35,7 +35,7 @@ impl fmt::Display for Thread {
             Self::Snapshots(index) => write!(f, "snapshot-{index}"),
             Self::SmallSnapshots => f.write_str("snapshot-small"),
             Self::Reader(index) => write!(f, "reader-{index}"),
-            Self::Clock => f.write_str("clock"),
+            Self::Timer => f.write_str("clock"),
         }
     }
 }
@@ -93,15 +93,15 @@ impl<M: StateMachine> Inner<M> {
         tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
         match thread {
             Thread::Shard(shard_id) => {
-                self.turns[shard_id].end(); // drops the shard's replicas
-                self.shards[shard_id].abandon();
-                self.appliers[shard_id].mailbox.close();
+                self.runners[shard_id].drop_shard();
+                self.mailboxes[shard_id].abandon();
+                self.apply_stages[shard_id].mailbox.close();
                 // The peers of idle groups expect no heartbeats, so only closed connections can reveal the failure to them.
                 self.parts.transport.shut_down();
             }
-            Thread::Applier(shard_id) => self.appliers[shard_id].abandon(),
+            Thread::Applier(shard_id) => self.apply_stages[shard_id].abandon(),
             // These threads have no mailbox to close.
-            Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Clock => {}
+            Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Timer => {}
         }
         let reason = io::Error::other(format!("the thread {thread} died"));
         self.on_fatal_error(&LogError::Fenced(Arc::new(reason)));
@@ -114,14 +114,14 @@ impl<M: StateMachine> Inner<M> {
             if fetches.is_empty() {
                 return; // stopping
             }
-            let mut responses: Vec<_> = self.shards.iter().map(|_| Vec::new()).collect();
+            let mut responses: Vec<_> = self.mailboxes.iter().map(|_| Vec::new()).collect();
             for fetch in fetches {
                 let shard_id = fetch.shard as usize;
                 let blocks = fetch.run(&*self.parts.log);
                 responses[shard_id].push(ShardInput::Fetched(blocks));
             }
-            for (shard, responses) in self.shards.iter().zip(responses) {
-                if shard.push_all(responses).is_err() {
+            for (mailbox, responses) in self.mailboxes.iter().zip(responses) {
+                if mailbox.push_all(responses).is_err() {
                     return; // stopping
                 }
             }

@@ -11,11 +11,11 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::stalls::Stall;
+use super::stalls::StallState;
 use super::threads::Thread;
 use super::timeline::Timelines;
 use super::wake_ups::WakeUps;
-use super::{Inner, Proposal, Read, TickTask, moment};
+use super::{Inner, Proposal, Read, TickTask, to_shard_time};
 use crate::mailbox::IDLE_ITEMS;
 use crate::raft::message::Envelope;
 use crate::shard::{Shard, ShardInput};
@@ -37,9 +37,9 @@ type Input<M> = ShardInput<Proposal<M>, Read>;
 
 /// The state shared by the threads that run one shard. The mailbox lets only one thread run the shard at a time, so the lock on
 /// `running` is never contended.
-pub(super) struct Turns<M: StateMachine> {
+pub(super) struct ShardRunner<M: StateMachine> {
     /// `None` before the shard has started, and after it has stopped and its clients have been notified.
-    running: Mutex<Option<Running<M>>>,
+    running: Mutex<Option<RunningShard<M>>>,
     /// The number of client calls in flight.
     calls: AtomicUsize,
     /// Whether `BUSY_CALLS` was exceeded since the last tick.
@@ -49,7 +49,7 @@ pub(super) struct Turns<M: StateMachine> {
 }
 
 /// A running shard, and the state that is carried from one turn to the next.
-struct Running<M: StateMachine> {
+struct RunningShard<M: StateMachine> {
     shard: Shard<Proposal<M>, Read>,
     /// The appends that the transport dropped in the last turn.
     unsent: Vec<Unsent>,
@@ -59,7 +59,7 @@ struct Running<M: StateMachine> {
     inputs: Vec<Input<M>>,
 }
 
-impl<M: StateMachine> Turns<M> {
+impl<M: StateMachine> ShardRunner<M> {
     pub fn new() -> Self {
         Self {
             running: Mutex::new(None),
@@ -75,7 +75,7 @@ impl<M: StateMachine> Turns<M> {
     }
 
     /// Drops the shard. Its clients learn that no response will come.
-    pub fn end(&self) {
+    pub fn drop_shard(&self) {
         let running = self.running.lock().take();
         drop(running);
     }
@@ -107,17 +107,17 @@ fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
 impl<M: StateMachine> Inner<M> {
     /// The body of the shard's thread.
     pub(super) fn run_shard(&self, shard_id: usize, shard: Shard<Proposal<M>, Read>) {
-        let (turns, mailbox) = (&self.turns[shard_id], &self.shards[shard_id]);
-        *turns.running.lock() = Some(Running {
+        let (runner, mailbox) = (&self.runners[shard_id], &self.mailboxes[shard_id]);
+        *runner.running.lock() = Some(RunningShard {
             shard,
             unsent: Vec::new(),
             timelines: Timelines::default(),
             inputs: Vec::new(),
         });
-        let (mut inputs, mut stall) = (Vec::new(), Stall::default());
+        let (mut inputs, mut stall) = (Vec::new(), StallState::default());
         let mut next_tick = Instant::now() + self.config.tick;
         loop {
-            let mut guard = turns.running.lock();
+            let mut guard = runner.running.lock();
             let Some(running) = guard.as_mut() else {
                 break; // a borrower has panicked
             };
@@ -144,8 +144,8 @@ impl<M: StateMachine> Inner<M> {
             }
         }
         // At shutdown, close the queue of the worker that applies entries, and store the latest commit indexes.
-        self.appliers[shard_id].mailbox.close();
-        let running = turns.running.lock().take();
+        self.apply_stages[shard_id].mailbox.close();
+        let running = runner.running.lock().take();
         if let Some(batch) = running.and_then(|mut running| running.shard.write_at_shutdown())
             && let Err(error) = self.parts.log.append(batch)
         {
@@ -154,7 +154,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Does the host's periodic work for one shard: queued tasks, the detection of stalls, and freeing unused memory.
-    fn on_tick(&self, shard_id: usize, running: &mut Running<M>, stall: &mut Stall) {
+    fn on_tick(&self, shard_id: usize, running: &mut RunningShard<M>, stall: &mut StallState) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
                 // The variants of `TickTask` describe these requests.
@@ -163,14 +163,14 @@ impl<M: StateMachine> Inner<M> {
                 TickTask::DiscardExported(group) => running.shard.discard_exported(group),
                 TickTask::StopForExport(group) => running.shard.stop_replica_for_export(group),
                 TickTask::PeerUp(node) => running.shard.on_peer_up(node),
-                TickTask::Decline(groups) => running.shard.decline_entries(groups),
+                TickTask::TreatAsFull(groups) => running.shard.decline_entries(groups),
             }
         }
         // Retry the wake-up messages that did not fit into the mailbox. They queue behind its other messages, so that a wake-up
         // does not overtake an earlier request to go idle.
-        let wake_ups = self.turns[shard_id].wake_ups.take();
+        let wake_ups = self.runners[shard_id].wake_ups.take();
         if !wake_ups.is_empty()
-            && self.shards[shard_id]
+            && self.mailboxes[shard_id]
                 .push(ShardInput::Messages(wake_ups))
                 .is_err()
         {
@@ -179,12 +179,12 @@ impl<M: StateMachine> Inner<M> {
         // `pulses` has a count of the frames received from each peer. An unchanged count tells the shard that a peer is silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
-        self.turns[shard_id].is_busy.store(false, Ordering::Relaxed);
+        self.runners[shard_id].is_busy.store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
         // Mailbox maintenance: wake the thread for items that were queued without a wake-up, and free unused memory.
-        self.shards[shard_id].run_maintenance();
-        self.appliers[shard_id].mailbox.run_maintenance();
+        self.mailboxes[shard_id].run_maintenance();
+        self.apply_stages[shard_id].mailbox.run_maintenance();
     }
 
     /// Runs one turn, and returns whether the shard wants another. `now` must be read after the inputs were taken, so that a
@@ -192,13 +192,13 @@ impl<M: StateMachine> Inner<M> {
     fn turn(
         &self,
         shard_id: usize,
-        running: &mut Running<M>,
+        running: &mut RunningShard<M>,
         inputs: &mut Vec<Input<M>>,
         now: Instant,
     ) -> bool {
         running.timelines.on_inputs(inputs, now);
         self.metrics.turns.inc();
-        let time = ShardInput::Time(moment(now - self.started_at, self.config.tick));
+        let time = ShardInput::Time(to_shard_time(now - self.started_at, self.config.tick));
         // Appends that the transport dropped in the previous turn are reported first, so that a leader sends no further entries
         // after the gap. They do not trigger a turn by themselves.
         let initial_inputs = [
@@ -224,10 +224,10 @@ impl<M: StateMachine> Inner<M> {
         request: impl FnOnce() -> F,
     ) -> F::Output {
         let shard_id = self.shard_of(group);
-        if self.turns[shard_id].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
-            self.turns[shard_id].is_busy.store(true, Ordering::Relaxed);
+        if self.runners[shard_id].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
+            self.runners[shard_id].is_busy.store(true, Ordering::Relaxed);
         }
-        let _call = CallGuard(&self.turns[shard_id].calls);
+        let _call = CallGuard(&self.runners[shard_id].calls);
         self.push_and_run(shard_id, request).await
     }
 
@@ -235,9 +235,9 @@ impl<M: StateMachine> Inner<M> {
     /// hold a lock that a turn may take.
     pub(super) fn push_and_run<T>(&self, shard_id: usize, push: impl FnOnce() -> T) -> T {
         let is_borrowed = self.parts.machine.runs_on_any_thread()
-            && self.turns[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
-            && !self.turns[shard_id].is_busy()
-            && self.shards[shard_id].borrow();
+            && self.runners[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
+            && !self.runners[shard_id].is_busy()
+            && self.mailboxes[shard_id].borrow();
         let pushed = push();
         if is_borrowed {
             let outcome = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(shard_id)));
@@ -246,20 +246,20 @@ impl<M: StateMachine> Inner<M> {
             }
             // The shard's thread is woken if work remains, or after a panic so that it can exit.
             let should_wake = outcome.unwrap_or(true);
-            self.shards[shard_id].give_back(should_wake);
+            self.mailboxes[shard_id].give_back(should_wake);
         }
         pushed
     }
 
     /// Runs turns of a borrowed shard while its inputs are small. Returns whether the shard wants another turn.
     fn run_borrowed(&self, shard_id: usize) -> bool {
-        let mut running = self.turns[shard_id].running.lock();
+        let mut running = self.runners[shard_id].running.lock();
         let Some(running) = running.as_mut() else {
             return false;
         };
         let (mut inputs, mut wants_turn) = (std::mem::take(&mut running.inputs), false);
         for _ in 0..MAX_BORROWED_TURNS {
-            if !self.shards[shard_id].take_if(&mut inputs, is_small)
+            if !self.mailboxes[shard_id].take_if(&mut inputs, is_small)
                 || (inputs.is_empty() && !wants_turn)
             {
                 break;

@@ -23,7 +23,7 @@ pub(super) struct WakeUps(Mutex<BTreeMap<(GroupId, NodeId), Envelope>>);
 
 impl WakeUps {
     /// Keeps the wake-ups among the messages that the inbox has refused, and returns how many were added.
-    pub fn keep(&self, mut refused: Vec<Envelope>) -> usize {
+    pub fn set_aside(&self, mut refused: Vec<Envelope>) -> usize {
         refused.retain(|envelope| envelope.message.is_wake_up_call());
         let mut pending = self.0.lock();
         let mut kept = 0;
@@ -63,9 +63,9 @@ mod tests {
             message: Message::AmIMember, // this message also serves as the wake-up
         };
         let waiting = WakeUps::default();
-        assert_eq!(waiting.keep(vec![wake_up(0), wake_up(0)]), 1);
+        assert_eq!(waiting.set_aside(vec![wake_up(0), wake_up(0)]), 1);
         let flood = (1..).take(MAX_WAKE_UPS).map(wake_up).collect();
-        assert_eq!(waiting.keep(flood), MAX_WAKE_UPS - 1);
+        assert_eq!(waiting.set_aside(flood), MAX_WAKE_UPS - 1);
         assert_eq!(waiting.take().len(), MAX_WAKE_UPS);
         assert_eq!(waiting.take(), []);
     }

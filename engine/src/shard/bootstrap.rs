@@ -124,7 +124,7 @@ impl<P, R> Shard<P, R> {
         if self.is_being_removed(group) && !is_rejoining {
             return Err(BootstrapError::Leaving(group));
         }
-        if self.left.contains_key(&group) && !is_rejoining {
+        if self.left_groups.contains_key(&group) && !is_rejoining {
             return Err(BootstrapError::HasLeft(group));
         }
         match self.membership_of(group) {

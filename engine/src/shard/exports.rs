@@ -15,7 +15,7 @@
 use bytes::Bytes;
 
 use super::Shard;
-use super::rejoining::Uncounted;
+use super::rejoining::RejoinPolicy;
 use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
@@ -70,21 +70,21 @@ impl<P, R> Replica<P, R> {
         self.write_description(turn);
         self.stop_serving(turn, Withdrawal::Kept);
         // The server polls this set, and writes the files.
-        turn.supervision.unexported.lock().insert(self.group);
+        turn.supervision.pending_exports.lock().insert(self.group);
         self.mark_dirty(turn);
         turn.out.wants_turn = true;
     }
 
     /// Requests the export of a replica that cannot verify its history (case 3), once all committed entries are applied.
-    pub(super) fn request_export(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn maybe_request_export(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
         }
         let (log, supervision) = (self.raft.log(), &turn.supervision);
         let has_state = !(self.is_witness || log.is_state_missing() || log.is_halted());
-        if !has_state || !supervision.has_exports() {
+        if !has_state || !supervision.exports_enabled() {
             self.resume_after_export(turn);
-        } else if log.applied() >= log.commit() && supervision.unexported.lock().insert(self.group)
+        } else if log.applied() >= log.commit() && supervision.pending_exports.lock().insert(self.group)
         {
             tracing::warn!(group = %self.group, "the group has had too many leaders since this replica's last entry to show that it has that entry: the replica follows after its export");
             self.stop_serving(turn, Withdrawal::Kept);
@@ -95,7 +95,7 @@ impl<P, R> Replica<P, R> {
     fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
         self.raft.on_exported();
         if self.phase() != Phase::Exporting {
-            turn.supervision.unexported.lock().remove(&self.group);
+            turn.supervision.pending_exports.lock().remove(&self.group);
         }
         if self.failure().is_none() {
             self.announce_ready(turn); // a snapshot restore that ended during the export could not announce readiness
@@ -104,7 +104,7 @@ impl<P, R> Replica<P, R> {
 
     /// Handles `Leave` for a replica that cannot ask its group for removal, because it is in conflict or awaits an export. Returns
     /// false for any other replica.
-    pub(super) fn leave_through_export(&mut self, turn: &mut Turn<P, R>) -> bool {
+    pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
             let reported_membership = self.raft.rival_membership();
             let Some(reported_membership) = reported_membership
@@ -126,7 +126,7 @@ impl<P, R> Replica<P, R> {
         if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
-            if is_leaving && !turn.supervision.has_exports() {
+            if is_leaving && !turn.supervision.exports_enabled() {
                 self.schedule_deletion(turn, reported_membership.clone());
             }
         } else if self.raft.is_in_conflict() {
@@ -154,7 +154,7 @@ impl<P, R> Replica<P, R> {
             tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
             self.stop_serving(turn, reason);
         }
-        if turn.uncounted_policy == Uncounted::Rejoins
+        if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(reported_membership) = self.raft.rival_membership_to_join().cloned()
             && let Some(desired_member) = reported_membership.members.get(&self.raft.node())
         {

@@ -110,7 +110,7 @@ impl<P, R> Replica<P, R> {
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
         // A replica whose history conflicts with its group's cannot ask for removal. It saves its data to a file, and is deleted.
-        if self.leave_through_export(turn) {
+        if self.try_leave_by_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn);
         }
@@ -265,7 +265,7 @@ impl<P, R> Shard<P, R> {
         role: MemberRole,
         rejoins_as: Option<&Member>,
     ) {
-        let (hard_state, last_membership) = self.left.remove(&group).unwrap_or_default();
+        let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
         membership.drop_history_summary(); // that field describes the log of the replica that reported the membership
         let description = Description {
@@ -328,7 +328,7 @@ impl<P, R> Shard<P, R> {
         } else if let Some(replica) = self.groups.get_mut(&group) {
             return replica.on_leave(turn, reply);
         } else {
-            let has_left = self.left.contains_key(&group);
+            let has_left = self.left_groups.contains_key(&group);
             has_left.then_some(()).ok_or(LeaveError::NotAMember(group))
         };
         turn.respond(AdminResponse::Leave(reply, result));

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeSet;
 
-use super::clocks::Clock;
+use super::ticks::TickState;
 use super::replica::Replica;
 use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
@@ -35,7 +35,7 @@ const MOVE_TIMEOUT_TICKS: u64 = 3;
 const WINDOW_TICKS: u64 = 20;
 
 /// A move in progress, on the source shard.
-pub(super) struct Moving<P, R> {
+pub(super) struct PendingMove<P, R> {
     group: GroupId,
     /// The destination shard.
     to: u32,
@@ -150,7 +150,7 @@ impl<P, R> Replica<P, R> {
         for read_request in self.read_requests.iter_mut() {
             rebase(&mut read_request.requested_at);
             read_request
-                .readers
+                .reads
                 .iter_mut()
                 .for_each(|(at, _)| rebase(at));
         }
@@ -159,7 +159,7 @@ impl<P, R> Replica<P, R> {
         reads_awaiting_apply.for_each(|(_, (at, _))| rebase(at));
         rebase(self.snapshots.paused_until_mut());
         rebase(&mut self.pacing_resumes_at);
-        self.clock = Clock::after_move();
+        self.tick_state = TickState::after_move();
         self.is_dirty = false; // the flag meant that the source shard had yet to collect the replica's output
         self.load = RecentLoad::default();
         self.leadership_request_tick = 0; // no request is scheduled
@@ -180,7 +180,7 @@ impl<P, R> Shard<P, R> {
             replica.transitions().detached_proposals = Some(Vec::new());
             replica.mark_dirty(turn); // its pending writes must start in this turn, because the move waits for them
             turn.out.apply.push(ApplyTask::Detach(group));
-            self.moving = Some(Moving {
+            self.moving = Some(PendingMove {
                 group,
                 to,
                 apply_state: None,
@@ -261,8 +261,8 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Runs step 3: sends the replica and its queued inputs to the destination shard.
-    fn complete_move(&mut self, moving: Moving<P, R>, apply_state: ApplyState<P>) {
-        let Moving {
+    fn complete_move(&mut self, moving: PendingMove<P, R>, apply_state: ApplyState<P>) {
+        let PendingMove {
             group,
             to,
             queued_inputs,
@@ -273,7 +273,7 @@ impl<P, R> Shard<P, R> {
         };
         let turn = &mut self.turn;
         replica.release_budgets(turn);
-        turn.clocks.remove(group);
+        turn.tick_scheduler.remove(group);
         turn.fetches.remove_groups(|other| other == group);
         let running_transfers = std::mem::take(&mut turn.running_transfers).into_iter();
         let (running_transfers, others) =
@@ -307,7 +307,7 @@ impl<P, R> Shard<P, R> {
         replica.rebase_ticks(ticks, turn.ticks);
         turn.next_request = turn.next_request.max(next_request);
         turn.running_transfers.extend(running_transfers);
-        turn.clocks.add_moved(group);
+        turn.tick_scheduler.add_moved(group);
         replica.maybe_request_leadership(turn);
         // If this shard has stopped, the arriving replica stops too.
         if let Some(error) = turn.fatal_error.clone() {
@@ -383,7 +383,7 @@ impl<P, R> Shard<P, R> {
     /// Whether inputs for the group must be queued or forwarded.
     fn must_queue_or_forward(&self, group: GroupId) -> bool {
         let is_queuing =
-            |moving: &Moving<P, R>| moving.group == group && moving.apply_state.is_some();
+            |moving: &PendingMove<P, R>| moving.group == group && moving.apply_state.is_some();
         self.moving.as_ref().is_some_and(is_queuing) || self.moved.contains_key(&group)
     }
 

@@ -26,14 +26,14 @@ const PAUSE_ELECTION_TIMEOUTS: u64 = 10;
 
 /// Detects whether several groups write to the node's log. All shards (the workers that run the groups) share it.
 #[derive(Debug, Default)]
-pub(super) struct Writers {
+pub(super) struct LogWriters {
     /// The id of the group that has written last.
     last_group: AtomicU32,
     /// Incremented when a write follows a write of another group.
     group_switches: AtomicU64,
 }
 
-impl Writers {
+impl LogWriters {
     /// Records a batch, which has one write for each of its groups.
     pub fn on_batch(&self, writes: &[GroupWrite]) {
         if let Some(write) = writes.first()
@@ -47,7 +47,7 @@ impl Writers {
 /// A shard's record of whether several groups have written to the log recently.
 #[derive(Debug, Default)]
 pub(super) struct LogSharing {
-    /// The counter of [`Writers`] at the last update.
+    /// The counter of [`LogWriters`] at the last update.
     group_switches: u64,
     /// The log counts as shared before this tick.
     shared_until: u64,
@@ -55,8 +55,8 @@ pub(super) struct LogSharing {
 
 impl LogSharing {
     /// Marks the log as shared until the tick `shared_until`, if several groups have written since the last call.
-    pub fn update(&mut self, writers: &Writers, shared_until: u64) {
-        let group_switches = writers.group_switches.load(Relaxed);
+    pub fn update(&mut self, log_writers: &LogWriters, shared_until: u64) {
+        let group_switches = log_writers.group_switches.load(Relaxed);
         if std::mem::replace(&mut self.group_switches, group_switches) != group_switches {
             self.shared_until = shared_until;
         }
@@ -100,7 +100,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Passes a local or forwarded proposal to Raft, or holds it back.
-    pub(super) fn pace(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
+    pub(super) fn propose_or_hold(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
         if self.held_proposals.is_none() && !self.must_hold_proposals(turn) {
             return self.step(turn, input);
         }

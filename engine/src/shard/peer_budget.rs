@@ -18,14 +18,14 @@ use crate::types::GroupId;
 /// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog.
 ///
 /// The added size covers the log's growth while that state is sent, provided that the network is faster than the write rate.
-const BUDGET_IN_THRESHOLDS: u64 = 8;
+const BUDGET_IN_SNAPSHOT_THRESHOLDS: u64 = 8;
 /// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
 /// a quarter of the snapshot threshold.
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
 /// The fixed cost of a snapshot in addition to its state, in bytes.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The factor by which a second snapshot to the same peer counts as more expensive, because it also wastes the first one.
-const REPEAT_WEIGHT: u64 = 4;
+const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
 
 /// The entries of one group that would be compacted if no peer needed them.
 #[doc(hidden)]
@@ -36,15 +36,15 @@ pub struct Backlog {
     /// The size of the snapshot that would replace the entries.
     pub(super) state_bytes: u64,
     /// Whether a peer has already been sent a snapshot.
-    pub(super) follows_snapshot: bool,
+    pub(super) was_snapshot_sent: bool,
 }
 
 impl Backlog {
     /// Returns the cost of keeping the backlog: its size divided by the size of the snapshot that it avoids. The result is a
     /// fixed-point number with 32 fractional bits.
     fn cost(&self) -> u128 {
-        let weight = if self.follows_snapshot {
-            REPEAT_WEIGHT
+        let weight = if self.was_snapshot_sent {
+            SECOND_SNAPSHOT_COST_FACTOR
         } else {
             1
         };
@@ -57,7 +57,7 @@ impl Backlog {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerBudget {
-    by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
+    backlogs_by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
     /// Each shard's groups whose snapshot waits for disk space.
     waiting_for_space: Mutex<BTreeMap<u32, Vec<GroupId>>>,
     /// Tracks the node's free disk space.
@@ -76,7 +76,7 @@ impl PeerBudget {
     /// Creates a budget. Backlogs get at most half of the disk space that `account` grants at [`Priority::Optional`].
     pub fn new(account: Arc<Account>) -> Self {
         Self {
-            by_shard: Mutex::default(),
+            backlogs_by_shard: Mutex::default(),
             waiting_for_space: Mutex::default(),
             account,
             slots: Arc::default(),
@@ -95,17 +95,17 @@ impl PeerBudget {
 
     /// The backlogs as the shards last reported them.
     pub fn backlogs(&self) -> BTreeMap<GroupId, Backlog> {
-        self.by_shard.lock().values().flatten().copied().collect()
+        self.backlogs_by_shard.lock().values().flatten().copied().collect()
     }
 
     /// Replaces a shard's list of groups whose snapshot waits for disk space.
-    pub(super) fn report_waiting(&self, shard: u32, groups: Vec<GroupId>) {
+    pub(super) fn report_waiting_for_space(&self, shard: u32, groups: Vec<GroupId>) {
         self.waiting_for_space.lock().insert(shard, groups);
     }
 
     /// Replaces the backlogs of a shard.
-    pub(super) fn report(&self, shard: u32, backlogs: Vec<(GroupId, Backlog)>) {
-        self.by_shard.lock().insert(shard, backlogs);
+    pub(super) fn report_backlogs(&self, shard: u32, backlogs: Vec<(GroupId, Backlog)>) {
+        self.backlogs_by_shard.lock().insert(shard, backlogs);
     }
 
     /// Returns the groups of all shards whose backlogs do not fit into the budget. The cheapest backlogs are kept first.
@@ -113,7 +113,7 @@ impl PeerBudget {
     pub(super) fn groups_over_budget(&self, threshold_bytes: u64, log_space: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
-        let mut remaining_bytes = (threshold_bytes.saturating_mul(BUDGET_IN_THRESHOLDS))
+        let mut remaining_bytes = (threshold_bytes.saturating_mul(BUDGET_IN_SNAPSHOT_THRESHOLDS))
             .saturating_add(state_sizes.max().unwrap_or(0))
             .min(self.spare_bytes(log_space) / 2)
             .max(MIN_BUDGET_BYTES.min(threshold_bytes / 4));

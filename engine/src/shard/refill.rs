@@ -279,8 +279,8 @@ impl<P, R> Replica<P, R> {
     /// Fails the waiting reads and refuses new requests, so that clients try another node.
     pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, failure: impl Into<Failure>) {
         let (group, failure) = (self.group, failure.into());
-        let readers = self.take_readers();
-        let refused = readers.map(|reader| (reader, Err(ReadError::Stateless(group))));
+        let reads = self.take_waiting_reads();
+        let refused = reads.map(|reader| (reader, Err(ReadError::Stateless(group))));
         turn.out.reads.extend(refused);
         self.is_ready = false;
         let error = failure.to_error();

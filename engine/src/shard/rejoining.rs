@@ -28,11 +28,11 @@ use crate::types::NodeId;
 
 /// The policy for an uncounted replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Uncounted {
+pub(crate) enum RejoinPolicy {
     /// The replica rejoins automatically.
-    Rejoins,
+    Automatic,
     /// The replica waits for an operator.
-    Stays,
+    Manual,
 }
 
 impl<P, R> Replica<P, R> {
@@ -131,14 +131,14 @@ impl<P, R> Replica<P, R> {
     /// Stops serving, because a peer's membership records another incarnation of this node. Deletes the replica if it may rejoin.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         if self.failure().is_none() {
-            let remedy = match turn.uncounted_policy {
-                Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
-                Uncounted::Stays => "remove this member, and add it again",
+            let remedy = match turn.rejoin_policy {
+                RejoinPolicy::Automatic => "it rejoins when the other voters have a quorum",
+                RejoinPolicy::Manual => "remove this member, and add it again",
             };
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        if turn.uncounted_policy == Uncounted::Rejoins
+        if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
             self.raft.set_rejoins_as(Some(desired_member));
@@ -171,8 +171,8 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    pub(crate) fn with_uncounted_policy(mut self, uncounted_policy: Uncounted) -> Self {
-        self.turn.uncounted_policy = uncounted_policy;
+    pub(crate) fn with_rejoin_policy(mut self, rejoin_policy: RejoinPolicy) -> Self {
+        self.turn.rejoin_policy = rejoin_policy;
         self
     }
 

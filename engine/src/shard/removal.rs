@@ -111,7 +111,7 @@ impl<P, R> Shard<P, R> {
     /// Loads the log's record of a group that this node has left, at startup. Resumes an interrupted rejoin.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
         let retained = (stored.hard_state, membership.clone().into());
-        self.left.insert(stored.group, retained);
+        self.left_groups.insert(stored.group, retained);
         if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
             self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
         }
@@ -171,8 +171,8 @@ impl<P, R> Shard<P, R> {
         if is_deleting {
             return Some(Phase::Deleting);
         }
-        let left = || self.left.contains_key(&group).then_some(Phase::Left);
-        self.groups.get(&group).map(Replica::phase).or_else(left)
+        let left_groups = || self.left_groups.contains_key(&group).then_some(Phase::Left);
+        self.groups.get(&group).map(Replica::phase).or_else(left_groups)
     }
 
     /// Deletes a snapshot that arrived for a group without a replica here.
@@ -234,7 +234,7 @@ impl<P, R> Shard<P, R> {
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.leader_balance.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
-        self.turn.supervision.unexported.lock().remove(&group);
+        self.turn.supervision.pending_exports.lock().remove(&group);
         if replica.raft.rejoins_as().is_none() {
             replica.emit_removal(&mut self.turn, &membership);
         }
@@ -343,7 +343,7 @@ impl<P, R> Shard<P, R> {
         let reported_membership = reported_membership.clone();
         if removing.needs_record() {
             let (hard_state, membership) = removing.retained;
-            self.left.insert(group, (hard_state, membership.into()));
+            self.left_groups.insert(group, (hard_state, membership.into()));
         }
         let leave_callers = removing.leave_callers.into_iter();
         let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));
@@ -360,7 +360,7 @@ impl<P, R> Shard<P, R> {
     /// Tells a peer that it was removed from a group that this node has left too, if the peer asks for the membership. This node
     /// may be the only one that the peer can reach.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
-        let Some((hard_state, membership)) = self.left.get(&envelope.group) else {
+        let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();

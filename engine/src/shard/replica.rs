@@ -9,18 +9,18 @@
 //! phases of a replica, from joining to removal.
 
 use super::cache_budget::CacheUsage;
-use super::clocks::Clock;
+use super::ticks::TickState;
 use super::durability::PolledWrite;
 use super::membership::AppendedChange;
 use super::moving::RecentLoad;
 use super::pacing::HeldProposals;
-use super::requests::{Proposal, ReadRequest, Reader};
-use super::reservation::Reservation;
+use super::requests::{Proposal, ReadRequest, WaitingRead};
+use super::reservation::SnapshotReservation;
 use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
 use super::transitions::Transitions;
 use super::turn::Turn;
-use super::{AdminResponse, BatchInFlight, Writes};
+use super::{AdminResponse, BatchInFlight, MergedWrites};
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
@@ -49,9 +49,9 @@ pub(super) struct Replica<P, R> {
     /// Decides whether a read index request may start while another is open.
     pub(super) overlap: Overlap,
     /// Reads that wait until their index is applied.
-    pub(super) reads_awaiting_apply: Vec<(Index, Reader<R>)>,
+    pub(super) reads_awaiting_apply: Vec<(Index, WaitingRead<R>)>,
     /// Reads that are not part of a read index request yet.
-    pub(super) new_reads: Vec<Reader<R>>,
+    pub(super) new_reads: Vec<WaitingRead<R>>,
     /// The last committed index that was submitted to the apply stage, or is held back from it.
     pub(super) submitted_index: Index,
     /// The state of a membership change, a repair of the state machine, or a move to another shard. `None` if none is in progress.
@@ -60,7 +60,7 @@ pub(super) struct Replica<P, R> {
     /// Tracks the entries and snapshot files that are kept only because a peer needs them.
     pub(super) retention: Retention,
     /// The disk space and the transfer slot that are reserved for a snapshot file.
-    pub(super) reservation: Reservation,
+    pub(super) reservation: SnapshotReservation,
     /// This replica's share of [`Turn::uncommitted_bytes`], as last counted.
     pub(super) uncommitted_bytes: usize,
     /// This replica's bytes in the apply stage, as last counted.
@@ -68,12 +68,12 @@ pub(super) struct Replica<P, R> {
     /// The size of this replica's cached log entries.
     pub(super) cache_usage: CacheUsage,
     /// The schedule on which the replica receives ticks.
-    pub(super) clock: Clock,
+    pub(super) tick_state: TickState,
     /// Whether the replica's effects will be collected at the end of the turn.
     pub(super) is_dirty: bool,
     /// The recent load, by which the shard chooses a group to move to another shard.
     pub(super) load: RecentLoad,
-    /// The tick of the next leadership request ([`super::preferred`]), or 0 if none is scheduled.
+    /// The tick of the next leadership request ([`super::leader_transfers`]), or 0 if none is scheduled.
     pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
@@ -103,11 +103,11 @@ impl<P, R> Replica<P, R> {
             transitions: None,
             snapshots,
             retention,
-            reservation: Reservation::default(),
+            reservation: SnapshotReservation::default(),
             uncommitted_bytes: 0,
             applying_bytes: 0,
             cache_usage: CacheUsage::default(),
-            clock: Clock::default(),
+            tick_state: TickState::default(),
             is_dirty: false,
             load: RecentLoad::default(),
             leadership_request_tick: 0,
@@ -212,7 +212,7 @@ impl<P, R> Replica<P, R> {
         &mut self,
         turn: &mut Turn<P, R>,
         batch: &mut BatchInFlight,
-        writes: &mut Writes,
+        writes: &mut MergedWrites,
     ) {
         self.is_dirty = false;
         self.pass_skipped_ticks(turn.ticks);
@@ -272,9 +272,9 @@ impl<P, R> Replica<P, R> {
         self.held_proposals = None;
         self.fail_proposals(turn, u64::MAX);
         let out = &mut turn.out;
-        let readers = self.take_readers();
+        let reads = self.take_waiting_reads();
         out.reads
-            .extend(readers.map(|reader| (reader, Err(error.clone()))));
+            .extend(reads.map(|reader| (reader, Err(error.clone()))));
         let transitions = self.transitions();
         // These proposals were appended while the group was moving to another shard.
         let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
@@ -325,7 +325,7 @@ impl<P, R> Replica<P, R> {
             rewrites: self.raft.log().rewrites(),
             fetches: &mut turn.fetches,
             snapshots: &mut self.snapshots,
-            needs_data: !self.is_witness,
+            needs_payloads: !self.is_witness,
         };
         // A group that was bootstrapped twice has conflicting logs. The core then checks whether its own log has client data.
         self.raft
@@ -391,7 +391,7 @@ impl<P, R> Replica<P, R> {
         // data that must be saved to a file before it is overwritten.
         self.advance_rejoin(turn);
         self.check_conflict_and_leave(turn);
-        self.request_export(turn);
+        self.maybe_request_export(turn);
         self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);

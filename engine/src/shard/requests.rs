@@ -25,7 +25,7 @@ use crate::types::{GroupId, Index, Moment, NodeId};
 const READ_RETRY_TICKS: u64 = 5;
 
 /// A client's read, with the tick in which it arrived.
-pub(super) type Reader<R> = (u64, R);
+pub(super) type WaitingRead<R> = (u64, R);
 
 /// A client's proposal whose log index is not known yet.
 pub(super) struct Proposal<P> {
@@ -42,7 +42,7 @@ pub(super) struct ReadRequest<R> {
     pub requested_at: u64,
     /// The clock reading at that time, to measure the round trip.
     started_at: Moment,
-    pub readers: Vec<Reader<R>>,
+    pub reads: Vec<WaitingRead<R>>,
 }
 
 impl<P, R> Replica<P, R> {
@@ -63,31 +63,31 @@ impl<P, R> Replica<P, R> {
     pub(super) fn retry_reads(&mut self) {
         let read_requests = std::mem::take(&mut self.read_requests).into_iter();
         self.new_reads
-            .extend(read_requests.flat_map(|read_request| read_request.readers));
+            .extend(read_requests.flat_map(|read_request| read_request.reads));
     }
 
     /// Takes all waiting reads.
-    pub(super) fn take_readers(&mut self) -> impl Iterator<Item = R> + use<P, R> {
+    pub(super) fn take_waiting_reads(&mut self) -> impl Iterator<Item = R> + use<P, R> {
         self.retry_reads();
         let reads_awaiting_apply = std::mem::take(&mut self.reads_awaiting_apply).into_iter();
         let reads_awaiting_apply = reads_awaiting_apply.map(|(_, reader)| reader);
-        let readers = std::mem::take(&mut self.new_reads)
+        let reads = std::mem::take(&mut self.new_reads)
             .into_iter()
             .chain(reads_awaiting_apply);
-        readers.map(|(_, reader)| reader)
+        reads.map(|(_, reader)| reader)
     }
 
     /// Takes the waiting reads that arrived no later than `tick`.
-    fn take_readers_until(&mut self, tick: u64) -> Vec<R> {
-        let is_old = |reader: &mut Reader<R>| reader.0 <= tick;
+    fn take_reads_arrived_by(&mut self, tick: u64) -> Vec<R> {
+        let is_old = |reader: &mut WaitingRead<R>| reader.0 <= tick;
         let read_requests = self.read_requests.iter_mut();
-        let mut old: Vec<Reader<R>> = read_requests
-            .flat_map(|read_request| read_request.readers.extract_if(.., is_old))
+        let mut old: Vec<WaitingRead<R>> = read_requests
+            .flat_map(|read_request| read_request.reads.extract_if(.., is_old))
             .collect();
         while self
             .read_requests
             .front()
-            .is_some_and(|it| it.readers.is_empty())
+            .is_some_and(|it| it.reads.is_empty())
         {
             self.read_requests.pop_front();
         }
@@ -137,7 +137,7 @@ impl<P, R> Replica<P, R> {
         });
         let unknown = appended.into_iter().map(AppendedChange::into_response);
         turn.out.answers.extend(unknown);
-        let timed_out = self.take_readers_until(cutoff_tick).into_iter();
+        let timed_out = self.take_reads_arrived_by(cutoff_tick).into_iter();
         let timed_out = timed_out.map(|reader| (reader, Err(ReadError::Lost)));
         turn.out.reads.extend(timed_out);
     }
@@ -172,7 +172,7 @@ impl<P, R> Replica<P, R> {
         });
         let bytes = payload.len();
         // The proposal goes to the core now, or is held back so that this group does not crowd out the others.
-        self.pace(turn, Input::Propose { request, payload }, bytes);
+        self.propose_or_hold(turn, Input::Propose { request, payload }, bytes);
     }
 
     /// Returns the reason why this replica cannot accept a proposal now, if any.
@@ -195,7 +195,7 @@ impl<P, R> Replica<P, R> {
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
     /// have the same limits. Returns whether the message was refused.
-    pub(super) fn refuses_forwarded(&mut self, turn: &mut Turn<P, R>, envelope: &Envelope) -> bool {
+    pub(super) fn maybe_refuse_forwarded(&mut self, turn: &mut Turn<P, R>, envelope: &Envelope) -> bool {
         let Message::Propose {
             first_request,
             payloads,
@@ -235,7 +235,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn refuse_reads_as_witness(&mut self, turn: &mut Turn<P, R>) {
         if let Some(members) = self.data_members_if_witness() {
             let refusal = |reader| (reader, Err(ReadError::Witness(members.clone())));
-            turn.out.reads.extend(self.take_readers().map(refusal));
+            turn.out.reads.extend(self.take_waiting_reads().map(refusal));
         }
     }
 
@@ -246,13 +246,13 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let request = turn.next_request_number();
-        let readers = std::mem::take(&mut self.new_reads);
+        let reads = std::mem::take(&mut self.new_reads);
         let requested_at = turn.ticks;
         self.read_requests.push_back(ReadRequest {
             request,
             requested_at,
             started_at: turn.now,
-            readers,
+            reads,
         });
         self.step_core(turn, Input::Read { request });
     }
@@ -321,7 +321,7 @@ impl<P, R> Replica<P, R> {
             .iter()
             .position(|it| it.request == request);
         let Some(ReadRequest {
-            readers,
+            reads,
             started_at,
             ..
         }) = position.and_then(|position| self.read_requests.remove(position))
@@ -338,7 +338,7 @@ impl<P, R> Replica<P, R> {
         let applied = self.raft.log().applied();
         let must_wait = |index: Index| index > applied || self.awaits_state();
         let must_wait = index.as_ref().is_ok_and(|&index| must_wait(index));
-        for reader in readers {
+        for reader in reads {
             match index {
                 Ok(index) if must_wait => self.reads_awaiting_apply.push((*index, reader)),
                 result => turn.out.reads.push((reader.1, result.clone())),
@@ -355,7 +355,7 @@ impl<P, R> Shard<P, R> {
         let cutoff_tick = turn
             .ticks
             .saturating_sub(u64::from(turn.config.forward_ticks));
-        for group in turn.clocks.groups_to_tick(turn.ticks) {
+        for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.expire_requests(turn, cutoff_tick);
             }

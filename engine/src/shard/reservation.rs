@@ -23,8 +23,8 @@ const MAX_STALLED_SWEEPS: u32 = 10;
 
 /// The reservations of one replica.
 #[derive(Debug, Default)]
-pub(super) struct Reservation {
-    slot: Option<Box<Slot>>,
+pub(super) struct SnapshotReservation {
+    transfer_slot: Option<Box<Slot>>,
     /// The reserved disk space, shared with the file's writer.
     disk_space: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
@@ -33,10 +33,10 @@ pub(super) struct Reservation {
     pub lacks_space: bool,
 }
 
-impl Reservation {
+impl SnapshotReservation {
     /// Whether a slot may have to be released, or a request for disk space retried.
     pub fn needs_sweep(&self) -> bool {
-        self.slot.is_some() || self.lacks_space
+        self.transfer_slot.is_some() || self.lacks_space
     }
 
     pub fn is_stalled(&self) -> bool {
@@ -50,7 +50,7 @@ impl Reservation {
 
     /// Releases the slot after the peer has received the file.
     pub fn on_transfer_completed(&mut self) {
-        self.slot = None;
+        self.transfer_slot = None;
         self.stalled_sweeps = 0;
     }
 }
@@ -64,9 +64,9 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
-    pub(super) fn reserve_transfer(&mut self, turn: &Turn<P, R>) -> bool {
-        self.reservation.slot = None;
-        let bytes = (turn.snapshot_bytes)(self.group);
+    pub(super) fn reserve_for_transfer(&mut self, turn: &Turn<P, R>) -> bool {
+        self.reservation.transfer_slot = None;
+        let bytes = (turn.estimate_snapshot_bytes)(self.group);
         // Prefer a peer that has responded recently.
         let waiting = self
             .peers_needing_snapshot()
@@ -74,12 +74,12 @@ impl<P, R> Replica<P, R> {
         let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
         // A file that replaces unreadable log entries is written before any peer waits for it. Its slot is under this node's id.
         let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
-        let Some(slot) = turn.peer_budget.slots.take(receiver, bytes) else {
+        let Some(transfer_slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
         };
         let is_reserved = self.reserve_disk_space(turn, Purpose::Transfer);
         if is_reserved {
-            self.reservation.slot = Some(Box::new(slot));
+            self.reservation.transfer_slot = Some(Box::new(transfer_slot));
             self.reservation.stalled_sweeps = 0;
         }
         is_reserved
@@ -87,7 +87,7 @@ impl<P, R> Replica<P, R> {
 
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
-        let bytes = (turn.snapshot_bytes)(self.group);
+        let bytes = (turn.estimate_snapshot_bytes)(self.group);
         // `book` reserves the space, and returns a `Claim` that represents the reservation.
         let result = turn.peer_budget.account.book(self.group, purpose, bytes);
         self.reservation.lacks_space = result.is_err();
@@ -109,7 +109,7 @@ impl<P, R> Replica<P, R> {
             .stalled_sweeps
             .saturating_add(u32::from(is_snapshot_needed && !is_transfer_running));
         if !is_snapshot_needed || reservation.is_stalled() {
-            reservation.slot = None;
+            reservation.transfer_slot = None;
         }
         if std::mem::take(&mut reservation.lacks_space) {
             self.maybe_save(turn);

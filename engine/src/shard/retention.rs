@@ -45,13 +45,13 @@ pub(super) struct Retention {
     /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
     compaction_target: Index,
     /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
-    last_file: Index,
+    newest_file_index: Index,
     /// The index of the snapshot that the state machine has last restored.
     restored: Index,
     /// Sweeps since a file was last used.
     idle_sweeps: u32,
     /// Whether a peer was sent a snapshot, and has not caught up yet.
-    follows_snapshot: bool,
+    was_snapshot_sent: bool,
     /// Whether a file may still be a **loan** from the node's [account of free disk space](crate::space). A new snapshot file
     /// starts as a loan: the account treats its bytes as free, and demands its deletion when it needs them.
     may_be_loan: bool,
@@ -60,22 +60,22 @@ pub(super) struct Retention {
 impl Retention {
     /// Records that a snapshot file was found, written, received or requested.
     pub fn on_file_used(&mut self, index: Index) {
-        self.last_file = self.last_file.max(index);
-        self.may_be_loan = self.last_file > Index::ZERO;
+        self.newest_file_index = self.newest_file_index.max(index);
+        self.may_be_loan = self.newest_file_index > Index::ZERO;
         self.idle_sweeps = 0;
     }
 
     /// Records that the files before this index were deleted.
     pub fn on_files_deleted(&mut self, first_kept: Index) {
-        if self.last_file < first_kept {
-            self.last_file = Index::ZERO;
+        if self.newest_file_index < first_kept {
+            self.newest_file_index = Index::ZERO;
             self.may_be_loan = false;
         }
     }
 
     /// Records that a snapshot transfer to a peer has started.
     pub fn on_transfer(&mut self) {
-        self.follows_snapshot = true;
+        self.was_snapshot_sent = true;
         self.idle_sweeps = 0;
     }
 
@@ -90,7 +90,7 @@ impl<P, R> Replica<P, R> {
     /// Compacts the log up to `end`, or as far as the peers allow. The sweeps do the rest.
     pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
         self.retention.compaction_target = self.retention.compaction_target.max(end);
-        self.compact_up_to(turn, self.compaction_limit_for_peers());
+        self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
     }
 
     /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
@@ -101,7 +101,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the next sweep must visit this replica.
     pub(super) fn needs_sweep(&self, turn: &Turn<P, R>) -> bool {
         self.has_backlog()
-            || self.retention.follows_snapshot
+            || self.retention.was_snapshot_sent
             || self.retention.may_be_loan
             // `reservation` holds the disk space and the transfer slot for the next snapshot file.
             || self.reservation.needs_sweep()
@@ -110,7 +110,7 @@ impl<P, R> Replica<P, R> {
 
     /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot continues from the newest one.
     fn needed_indexes(&self) -> impl Iterator<Item = Index> {
-        let election_timeouts = if self.retention.follows_snapshot {
+        let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
         } else {
             1
@@ -138,7 +138,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Compacts the backlog, but not beyond `needed_index`. Returns whether the log became shorter.
-    fn compact_up_to(&mut self, turn: &mut Turn<P, R>, needed_index: Index) -> bool {
+    fn compact_backlog_up_to(&mut self, turn: &mut Turn<P, R>, needed_index: Index) -> bool {
         let first = self.raft.log().first();
         if self.has_backlog() && needed_index >= first {
             self.compact(turn, self.compaction_target().min(needed_index));
@@ -157,8 +157,8 @@ impl<P, R> Replica<P, R> {
             Backlog {
                 entries,
                 bytes: bytes.unwrap_or(entries.saturating_mul(estimated_entry_bytes)),
-                state_bytes: (turn.snapshot_bytes)(self.group),
-                follows_snapshot: self.retention.follows_snapshot,
+                state_bytes: (turn.estimate_snapshot_bytes)(self.group),
+                was_snapshot_sent: self.retention.was_snapshot_sent,
             }
         })
     }
@@ -170,17 +170,17 @@ impl<P, R> Replica<P, R> {
             .needed_indexes()
             .filter(|&needed_index| needed_index >= first)
             .min();
-        let has_compacted = self.compact_up_to(turn, next.unwrap_or(Index(u64::MAX)));
+        let has_compacted = self.compact_backlog_up_to(turn, next.unwrap_or(Index(u64::MAX)));
         if has_compacted {
             tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
-            self.retention.follows_snapshot &= self.has_backlog();
+            self.retention.was_snapshot_sent &= self.has_backlog();
         }
         has_compacted
     }
 
     /// Whether the replica has a snapshot file that its own state does not depend on.
     fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
-        let last = self.retention.last_file;
+        let last = self.retention.newest_file_index;
         last > self.snapshots.index() || (last > Index::ZERO && self.saves_by_flush(turn))
     }
 
@@ -201,7 +201,7 @@ impl<P, R> Replica<P, R> {
     fn sweep(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         // An idle replica receives no ticks, so its clock must catch up first.
         self.pass_skipped_ticks(turn.ticks);
-        self.compact_up_to(turn, self.compaction_limit_for_peers());
+        self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
         // A file that its peer keeps refusing does not count as in use while another snapshot waits for disk space.
         let must_free_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
@@ -211,20 +211,20 @@ impl<P, R> Replica<P, R> {
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
-        retention.follows_snapshot &= is_peer_behind;
+        retention.was_snapshot_sent &= is_peer_behind;
         retention.idle_sweeps = if is_file_in_use {
             0
         } else {
             retention.idle_sweeps.saturating_add(1)
         };
-        if retention.last_file > Index::ZERO {
+        if retention.newest_file_index > Index::ZERO {
             self.expire_files(turn, sweep);
         }
     }
 
     /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is needed for something else.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
-        let (log, last) = (self.raft.log(), self.retention.last_file);
+        let (log, last) = (self.raft.log(), self.retention.newest_file_index);
         // A file that is ahead of the state may still be installed. During a write of the replica's metadata (its description), a
         // file may hold the only durable copy of the membership.
         if last > log.applied()
@@ -252,11 +252,11 @@ impl<P, R> Replica<P, R> {
             // An outdated file is deleted only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
         };
-        if !should_delete || !turn.keeps_state {
+        if !should_delete || !turn.is_state_persistent {
             return;
         }
         if last == self.retention.restored && self.failure().is_none() {
-            self.delete_restored(turn, last);
+            self.delete_restored_files(turn, last);
         } else {
             self.flush(turn, last.next()); // deletes the files once the state is durable
         }
@@ -310,7 +310,7 @@ impl<P, R> Shard<P, R> {
                     .extend(replica.needs_sweep(turn).then_some(group));
             });
         }
-        self.turn.peer_budget.report_waiting(self.id, waiting);
+        self.turn.peer_budget.report_waiting_for_space(self.id, waiting);
         while self.enforce_budget() {}
     }
 
@@ -319,7 +319,7 @@ impl<P, R> Shard<P, R> {
         let turn = &self.turn;
         let backlog = |&group| Some((group, self.groups.get(&group)?.backlog(turn)?));
         let backlogs = turn.groups_to_sweep.iter().filter_map(backlog).collect();
-        turn.peer_budget.report(self.id, backlogs);
+        turn.peer_budget.report_backlogs(self.id, backlogs);
         let groups_over_budget =
             (turn.peer_budget).groups_over_budget(turn.config.snapshot_bytes, turn.log_space);
         let mut has_compacted = false;

@@ -158,7 +158,7 @@ impl<P, R> Shard<P, R> {
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
             // A peer may be asking about a group that this node has left.
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
-            Step::Tick => self.turn.clocks.remove(group),
+            Step::Tick => self.turn.tick_scheduler.remove(group),
             Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected
         }
     }

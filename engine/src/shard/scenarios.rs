@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::turn::Turn;
-use super::{Shard, Supervision, Uncounted};
+use super::{Shard, Supervision, RejoinPolicy};
 use crate::config::Config;
 use crate::error::StartError;
 use crate::raft::Group;
@@ -56,13 +56,13 @@ impl<M: StateMachine> Node<'_, M> {
             machine: self.machine,
             snapshots: self.snapshots,
         };
-        // A group does not count a replica whose disk was wiped. `Uncounted` is the policy for such a replica.
-        let uncounted = if self.rejoins {
-            Uncounted::Rejoins
+        // A group does not count a replica whose disk was wiped. `RejoinPolicy` is the policy for such a replica.
+        let rejoin_policy = if self.rejoins {
+            RejoinPolicy::Automatic
         } else {
-            Uncounted::Stays
+            RejoinPolicy::Manual
         };
-        let mut shards = start.new_shards(seed, uncounted, &Arc::default(), self.supervision);
+        let mut shards = start.new_shards(seed, rejoin_policy, &Arc::default(), self.supervision);
         for shard in &mut shards {
             shard.turn.observer.clone_from(&self.observer);
         }

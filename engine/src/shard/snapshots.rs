@@ -107,7 +107,7 @@ pub(super) struct ReplicaSource<'a> {
     pub snapshots: &'a mut Snapshots,
     /// Whether the replica needs payloads. Only a witness, a voter without state, does not. A missing payload then counts as
     /// damage.
-    pub needs_data: bool,
+    pub needs_payloads: bool,
 }
 
 impl Source for ReplicaSource<'_> {
@@ -119,7 +119,7 @@ impl Source for ReplicaSource<'_> {
     ) -> Result<Vec<Block>, LogError> {
         let (group, range) = (self.group, (first, last));
         let blocks = (self.fetches).blocks(group, range, max_bytes, self.rewrites)?;
-        let lacks_payloads = |block: &&Block| self.needs_data && block.is_headers_only();
+        let lacks_payloads = |block: &&Block| self.needs_payloads && block.is_headers_only();
         match blocks.iter().rfind(lacks_payloads).map(Block::last) {
             Some(index) => Err(LogError::Damaged { group, index }),
             None => Ok(blocks),
@@ -171,7 +171,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
     pub(super) fn saves_by_flush(&self, turn: &Turn<P, R>) -> bool {
-        turn.keeps_state && self.has_other_data_voter()
+        turn.is_state_persistent && self.has_other_data_voter()
     }
 
     /// Whether the core and the state machine have reached the same membership.
@@ -203,7 +203,7 @@ impl<P, R> Replica<P, R> {
             || bytes_since_save >= turn.config.snapshot_bytes;
         let saves_by_flush = || self.saves_by_flush(turn);
         let is_worth_cost = || {
-            saves_by_flush() || is_worth_saving(bytes_since_save, (turn.snapshot_bytes)(self.group))
+            saves_by_flush() || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
         };
         let is_compaction_due = self.snapshots.requested_log_length.is_some()
             || (is_log_long && is_worth_cost())
@@ -221,8 +221,8 @@ impl<P, R> Replica<P, R> {
         let saves_by_flush = saves_by_flush();
         if is_needed_by_peer && (peer_has_priority || !is_compaction_due || !saves_by_flush) {
             // A snapshot for a peer needs a free transfer slot and disk space.
-            if self.reserve_transfer(turn) {
-                return self.save_reserved(turn);
+            if self.reserve_for_transfer(turn) {
+                return self.save_with_reservation(turn);
             }
             // The argument is the number of election timeouts within which the peer must have responded.
             if !self.live_peer_needs_snapshot(1) {
@@ -255,7 +255,7 @@ impl<P, R> Replica<P, R> {
         let is_reserved =
             self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
         if is_reserved {
-            self.save_reserved(turn);
+            self.save_with_reservation(turn);
         }
         is_reserved
     }
@@ -269,13 +269,13 @@ impl<P, R> Replica<P, R> {
         // An account's `floor` is the free space below which it refuses work of a priority. `Puts` are client writes, and `Spare`
         // files are optional, so their floor is higher. The disk counts as almost full below the higher floor.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
-        if turn.keeps_state && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
+        if turn.is_state_persistent && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
             self.flush(turn, self.next_compacted_index());
         }
     }
 
     /// Starts a snapshot for which disk space is reserved. Releases that space if the snapshot does not start.
-    fn save_reserved(&mut self, turn: &mut Turn<P, R>) {
+    fn save_with_reservation(&mut self, turn: &mut Turn<P, R>) {
         self.save(turn);
         if !self.snapshots.is_save_running {
             self.reservation.on_save_ended();
@@ -331,7 +331,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Deletes the snapshot files up to the index `restored`. No flush is needed, because a restored state is already durable.
-    pub(super) fn delete_restored(&mut self, turn: &mut Turn<P, R>, restored: Index) {
+    pub(super) fn delete_restored_files(&mut self, turn: &mut Turn<P, R>, restored: Index) {
         if self.savable_index(turn).is_some() {
             self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
             self.submit_flush(turn, Index::ZERO, restored.next());
@@ -554,10 +554,10 @@ impl<P, R> Replica<P, R> {
             self.on_join_request(turn, joiner, envelope);
         } else if !matches!(envelope.message, Message::Propose { .. }) {
             self.step(turn, Input::Message(envelope));
-        } else if !self.refuses_forwarded(turn, &envelope) {
-            // A follower has forwarded proposals. `pace` passes them to the core, or delays them under load.
+        } else if !self.maybe_refuse_forwarded(turn, &envelope) {
+            // A follower has forwarded proposals. `propose_or_hold` passes them to the core, or delays them under load.
             let bytes = envelope.message.payload_bytes();
-            self.pace(turn, Input::Message(envelope), bytes);
+            self.propose_or_hold(turn, Input::Message(envelope), bytes);
         }
     }
 
@@ -647,7 +647,7 @@ impl<P, R> Shard<P, R> {
         mut self,
         estimate: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
     ) -> Self {
-        self.turn.snapshot_bytes = Box::new(estimate);
+        self.turn.estimate_snapshot_bytes = Box::new(estimate);
         self
     }
 

@@ -19,15 +19,15 @@ use crate::types::GroupId;
 #[derive(Debug, Default)]
 pub struct Supervision {
     /// Detects whether several groups write to the log.
-    pub(super) writers: super::pacing::Writers,
+    pub(super) log_writers: super::pacing::LogWriters,
     /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
     first_control_group: OnceLock<GroupId>,
     /// The groups whose local replica is an **outcast**: an operator left it out when recovering the group from a loss of quorum.
     pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
     /// Replicas other than outcasts that wait for an export ([`super::exports`]).
-    pub(super) unexported: Mutex<BTreeSet<GroupId>>,
+    pub(super) pending_exports: Mutex<BTreeSet<GroupId>>,
     /// Whether the node exports replicas.
-    has_exports: AtomicBool,
+    exports_enabled: AtomicBool,
 }
 
 impl Supervision {
@@ -43,16 +43,16 @@ impl Supervision {
 
     /// Records that the node will export each replica that [`Self::unexported`] lists, and discard it afterwards.
     pub fn begin_exports(&self) {
-        self.has_exports.store(true, Ordering::Relaxed);
+        self.exports_enabled.store(true, Ordering::Relaxed);
     }
 
     /// Returns the replicas that wait for an export, because they may hold the last copy of a write.
     pub fn unexported(&self) -> Vec<GroupId> {
-        self.unexported.lock().iter().copied().collect()
+        self.pending_exports.lock().iter().copied().collect()
     }
 
-    pub(super) fn has_exports(&self) -> bool {
-        self.has_exports.load(Ordering::Relaxed)
+    pub(super) fn exports_enabled(&self) -> bool {
+        self.exports_enabled.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_control_plane(&self) -> bool {

@@ -14,15 +14,15 @@ use parking_lot::Mutex;
 
 use super::apply_budget::ApplyBudget;
 use super::cache_budget::CacheBudget;
-use super::clocks::Clocks;
+use super::ticks::TickScheduler;
 use super::effects::{AdminResponse, TurnEffects};
 use super::fetches::Fetches;
 use super::leader_balance::LeaderBalance;
 use super::pacing::LogSharing;
 use super::peer_budget::PeerBudget;
 use super::peer_silence::SilenceDetector;
-use super::preferred::LeadershipRequests;
-use super::rejoining::Uncounted;
+use super::leader_transfers::LeadershipRequests;
+use super::rejoining::RejoinPolicy;
 use super::supervision::Supervision;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
@@ -41,9 +41,9 @@ pub(super) struct Turn<P, R> {
     pub limits: Arc<Limits>,
     pub log: Arc<dyn Log>,
     /// Whether the state machine's flushed state survives a restart.
-    pub keeps_state: bool,
+    pub is_state_persistent: bool,
     /// The size of a group's snapshot, as the state machine estimates it.
-    pub snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
+    pub estimate_snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
     /// Asks the state machine whether a command is only maintenance. A log with no other commands holds no client data.
     pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
@@ -74,7 +74,7 @@ pub(super) struct Turn<P, R> {
     /// Lets groups with equal memberships share one copy in memory.
     pub memberships: SharedMemberships,
     /// Decides which replicas receive ticks.
-    pub clocks: Clocks,
+    pub tick_scheduler: TickScheduler,
     /// Detects peers that have sent nothing for an election timeout.
     pub silence: SilenceDetector,
     /// The scheduled requests for the leadership of groups that prefer this node.
@@ -82,7 +82,7 @@ pub(super) struct Turn<P, R> {
     /// Counts and limits the groups that this node leads.
     pub leader_balance: Arc<Mutex<LeaderBalance>>,
     /// The policy for a replica that its group no longer counts as a member, for example after its disk was wiped.
-    pub uncounted_policy: Uncounted,
+    pub rejoin_policy: RejoinPolicy,
     /// For each node whose disk was wiped, the new incarnation (data directory id) that a leader on this shard has accepted.
     pub accepted_incarnations: BTreeMap<NodeId, u64>,
     /// Whether invariants are checked after each step. Simulators set this.
@@ -120,7 +120,7 @@ impl<P, R> Turn<P, R> {
         shard: u32,
         config: Config,
         log: Arc<dyn Log>,
-        keeps_state: bool,
+        is_state_persistent: bool,
         seed: u64,
     ) -> Self {
         Self {
@@ -129,8 +129,8 @@ impl<P, R> Turn<P, R> {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits
             }),
-            keeps_state,
-            snapshot_bytes: Box::new(|_| 0),
+            is_state_persistent,
+            estimate_snapshot_bytes: Box::new(|_| 0),
             has_no_client_data: Box::new(|_| false),
             ticks: 0,
             durable_ticket: 0,
@@ -145,11 +145,11 @@ impl<P, R> Turn<P, R> {
             scheduled_removals: BTreeMap::new(),
             descriptions: BTreeMap::new(),
             memberships: SharedMemberships::default(),
-            clocks: Clocks::default(),
+            tick_scheduler: TickScheduler::default(),
             silence: SilenceDetector::default(),
             leadership_requests: LeadershipRequests::default(),
             leader_balance: Arc::default(),
-            uncounted_policy: Uncounted::Rejoins,
+            rejoin_policy: RejoinPolicy::Automatic,
             accepted_incarnations: BTreeMap::new(),
             checks_invariants: false,
             #[cfg(feature = "scenarios")]
@@ -183,7 +183,7 @@ impl<P, R> Turn<P, R> {
         self.log_space = self.log.room();
         let shared_until = self.ticks + u64::from(self.limits.election_ticks);
         self.log_sharing
-            .update(&self.supervision.writers, shared_until);
+            .update(&self.supervision.log_writers, shared_until);
         self.is_over_uncommitted_budget =
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }

@@ -28,10 +28,10 @@ impl Claim {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
         let available = self.account.claimable_bytes(&ledger, priority);
-        ledger.check(bytes, available)?;
+        ledger.check_fits(bytes, available)?;
         ledger
             .claims
-            .change(self.id, |entry| entry.unwritten_bytes += bytes);
+            .update(self.id, |record| record.unwritten_bytes += bytes);
         Ok(())
     }
 
@@ -39,18 +39,18 @@ impl Claim {
     pub fn on_written(&self, bytes: u64) {
         let mut ledger = self.account.ledger.lock();
         ledger.volume.free_bytes = ledger.volume.free_bytes.saturating_sub(bytes);
-        ledger.claims.change(self.id, |entry| {
-            entry.unwritten_bytes = entry.unwritten_bytes.saturating_sub(bytes);
-            entry.written_bytes += bytes;
+        ledger.claims.update(self.id, |record| {
+            record.unwritten_bytes = record.unwritten_bytes.saturating_sub(bytes);
+            record.written_bytes += bytes;
         });
     }
 
     /// Records that the file is complete, and releases the unused part of the claim. A loan keeps the bytes by which the state
     /// machine's store grows when it installs the snapshot.
     pub fn on_finished(&self) {
-        self.account.ledger.lock().claims.change(self.id, |entry| {
-            entry.unwritten_bytes = entry.loan.map_or(0, |loan| loan.growth_bytes);
-            entry.is_finished = true;
+        self.account.ledger.lock().claims.update(self.id, |record| {
+            record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);
+            record.is_finished = true;
         });
     }
 
@@ -58,10 +58,10 @@ impl Claim {
     pub fn check_recall(&self) -> Result<(), NoRoom> {
         self.account.measure();
         let ledger = self.account.ledger.lock();
-        let entry = &ledger.claims.entries[&self.id];
-        if self.account.is_entry_recalled(&ledger, entry) {
+        let record = &ledger.claims.records[&self.id];
+        if self.account.is_claim_recalled(&ledger, record) {
             return Err(NoRoom {
-                needed_bytes: entry.bytes(),
+                needed_bytes: record.bytes(),
                 available_bytes: 0,
             });
         }
@@ -83,7 +83,7 @@ impl Drop for Claim {
 
 /// The ledger's record of one claim.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Entry {
+pub(super) struct ClaimRecord {
     pub unwritten_bytes: u64,
     pub written_bytes: u64,
     /// Whether the file is complete.
@@ -92,7 +92,7 @@ pub(super) struct Entry {
     pub loan: Option<Loan>,
 }
 
-impl Entry {
+impl ClaimRecord {
     pub fn bytes(&self) -> u64 {
         self.unwritten_bytes + self.written_bytes
     }
@@ -112,60 +112,60 @@ pub(super) struct Totals {
 
 impl Totals {
     /// Adds an entry to the totals or subtracts it. `apply` is the addition or the subtraction.
-    fn update_with(&mut self, entry: &Entry, apply: fn(u64, u64) -> u64) {
-        self.unwritten_bytes = apply(self.unwritten_bytes, entry.unwritten_bytes);
-        let Some(loan) = entry.loan else {
+    fn update_with(&mut self, record: &ClaimRecord, apply: fn(u64, u64) -> u64) {
+        self.unwritten_bytes = apply(self.unwritten_bytes, record.unwritten_bytes);
+        let Some(loan) = record.loan else {
             return;
         };
-        self.lent_bytes = apply(self.lent_bytes, entry.written_bytes);
+        self.lent_bytes = apply(self.lent_bytes, record.written_bytes);
         if loan.is_large {
             self.large_loans = apply(self.large_loans, 1);
         } else {
-            self.small_loan_bytes = apply(self.small_loan_bytes, entry.bytes());
+            self.small_loan_bytes = apply(self.small_loan_bytes, record.bytes());
         }
     }
 }
 
 /// The open claims.
 #[derive(Default)]
-pub(super) struct Claims {
-    entries: BTreeMap<u64, Entry>,
+pub(super) struct ClaimTable {
+    records: BTreeMap<u64, ClaimRecord>,
     totals: Totals,
     last_id: u64,
 }
 
-impl Claims {
+impl ClaimTable {
     pub fn totals(&self) -> Totals {
         self.totals
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Entry)> {
-        self.entries.iter().map(|(id, entry)| (*id, entry))
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &ClaimRecord)> {
+        self.records.iter().map(|(id, record)| (*id, record))
     }
 
     /// Records a new claim, and returns its id.
     pub fn open(&mut self, unwritten_bytes: u64, loan: Option<Loan>) -> u64 {
-        let entry = Entry {
+        let record = ClaimRecord {
             unwritten_bytes,
             loan,
-            ..Entry::default()
+            ..ClaimRecord::default()
         };
         self.last_id += 1;
-        self.totals.update_with(&entry, u64::wrapping_add);
-        self.entries.insert(self.last_id, entry);
+        self.totals.update_with(&record, u64::wrapping_add);
+        self.records.insert(self.last_id, record);
         self.last_id
     }
 
-    pub fn change(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
-        let entry = self.entries.get_mut(&id).expect("its claim is open");
-        self.totals.update_with(entry, u64::wrapping_sub);
-        change(entry);
-        self.totals.update_with(entry, u64::wrapping_add);
+    pub fn update(&mut self, id: u64, update: impl FnOnce(&mut ClaimRecord)) {
+        let record = self.records.get_mut(&id).expect("its claim is open");
+        self.totals.update_with(record, u64::wrapping_sub);
+        update(record);
+        self.totals.update_with(record, u64::wrapping_add);
     }
 
-    fn close(&mut self, id: u64) -> Entry {
-        let entry = self.entries.remove(&id).expect("its claim is open");
-        self.totals.update_with(&entry, u64::wrapping_sub);
-        entry
+    fn close(&mut self, id: u64) -> ClaimRecord {
+        let record = self.records.remove(&id).expect("its claim is open");
+        self.totals.update_with(&record, u64::wrapping_sub);
+        record
     }
 }

@@ -22,7 +22,7 @@
 
 use std::sync::Arc;
 
-use super::claim::Entry;
+use super::claim::ClaimRecord;
 use super::{Account, Claim, Ledger, NoRoom, Priority};
 use crate::types::GroupId;
 
@@ -49,7 +49,7 @@ pub(super) struct Loan {
 
 /// Returns the bytes that count as free for puts and log entries. Loans normally count as free. They do not if less than a quarter
 /// of the reserve is left, because that shows that recalling them has not freed their space.
-pub(super) fn balance(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
+pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
     }
@@ -67,8 +67,8 @@ impl Account {
     ) -> Result<Arc<Claim>, NoRoom> {
         let mut ledger = self.ledger.lock();
         let available = self.lendable_bytes(&ledger, purpose);
-        ledger.check(bytes, available)?;
-        let claim = Arc::new(self.lend(&mut ledger, group, bytes, 0));
+        ledger.check_fits(bytes, available)?;
+        let claim = Arc::new(self.open_loan(&mut ledger, group, bytes, 0));
         ledger.unstarted_loans.insert(group, Arc::downgrade(&claim));
         Ok(claim)
     }
@@ -91,16 +91,16 @@ impl Account {
         self.measure();
         let mut ledger = self.ledger.lock();
         let available = self.claimable_bytes(&ledger, priority);
-        ledger.check(growth_bytes, available)?;
+        ledger.check_fits(growth_bytes, available)?;
         let available = self.lendable_bytes(&ledger, Purpose::Transfer);
-        ledger.check(bytes.saturating_add(growth_bytes), available)?;
-        Ok(self.lend(&mut ledger, group, bytes, growth_bytes))
+        ledger.check_fits(bytes.saturating_add(growth_bytes), available)?;
+        Ok(self.open_loan(&mut ledger, group, bytes, growth_bytes))
     }
 
     /// Releases the bytes that were claimed for growth, after the store has installed a group's file. The next measurement includes
     /// that growth.
     pub fn on_installed(&self, group: GroupId) {
-        self.change_finished(group, |entry| entry.unwritten_bytes = 0);
+        self.update_finished_loans(group, |record| record.unwritten_bytes = 0);
     }
 
     /// Ends a group's loans, so that a replica can keep the files that it needs. Their bytes then count as used space.
@@ -109,12 +109,12 @@ impl Account {
     /// delete it.
     pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
-        let large = loans_of(&ledger, group).filter(|(_, entry)| self.is_large(entry.bytes()));
-        let bytes = large.map(|(_, entry)| entry.written_bytes).sum::<u64>();
+        let large = loans_of(&ledger, group).filter(|(_, record)| self.is_large(record.bytes()));
+        let bytes = large.map(|(_, record)| record.written_bytes).sum::<u64>();
         drop(ledger);
         let fits = bytes <= self.room(Priority::Puts);
         if fits {
-            self.change_finished(group, |entry| *entry = Entry::default());
+            self.update_finished_loans(group, |record| *record = ClaimRecord::default());
         }
         fits
     }
@@ -123,16 +123,16 @@ impl Account {
     pub fn is_recalled(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         self.is_recalling(&ledger)
-            && loans_of(&ledger, group).any(|(_, entry)| self.is_entry_recalled(&ledger, entry))
+            && loans_of(&ledger, group).any(|(_, record)| self.is_claim_recalled(&ledger, record))
     }
 
     /// Whether this claim is a recalled loan. Only large loans are recalled.
-    pub(super) fn is_entry_recalled(&self, ledger: &Ledger, entry: &Entry) -> bool {
+    pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
         // Small loans that were granted while space was ample can add up. All count as large once their sum is twice the limit.
-        let bytes = entry
+        let bytes = record
             .bytes()
             .max(ledger.claims.totals().small_loan_bytes / 2);
-        entry.loan.is_some() && self.is_large(bytes) && self.is_recalling(ledger)
+        record.loan.is_some() && self.is_large(bytes) && self.is_recalling(ledger)
     }
 
     /// Whether free space is below 3/8 of the reserve. The floor of `Priority::Entries` equals the reserve.
@@ -171,7 +171,7 @@ impl Account {
         }
     }
 
-    fn lend(
+    fn open_loan(
         self: &Arc<Self>,
         ledger: &mut Ledger,
         group: GroupId,
@@ -188,17 +188,17 @@ impl Account {
     }
 
     /// Changes each of a group's loans whose file is complete.
-    fn change_finished(&self, group: GroupId, change: impl Fn(&mut Entry)) {
+    fn update_finished_loans(&self, group: GroupId, update: impl Fn(&mut ClaimRecord)) {
         let mut ledger = self.ledger.lock();
-        let finished = loans_of(&ledger, group).filter(|(_, entry)| entry.is_finished);
+        let finished = loans_of(&ledger, group).filter(|(_, record)| record.is_finished);
         let ids: Vec<u64> = finished.map(|(id, _)| id).collect();
         for id in ids {
-            ledger.claims.change(id, &change);
+            ledger.claims.update(id, &update);
         }
     }
 }
 
-fn loans_of(ledger: &Ledger, group: GroupId) -> impl Iterator<Item = (u64, &Entry)> {
+fn loans_of(ledger: &Ledger, group: GroupId) -> impl Iterator<Item = (u64, &ClaimRecord)> {
     let all = ledger.claims.iter();
-    all.filter(move |(_, entry)| entry.loan.is_some_and(|loan| loan.group == group))
+    all.filter(move |(_, record)| record.loan.is_some_and(|loan| loan.group == group))
 }

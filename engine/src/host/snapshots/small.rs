@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{SnapshotQueues, Work};
+use super::{SnapshotQueues, SnapshotWork};
 use crate::host::Inner;
 use crate::host::threads::Thread;
 use crate::snapshot::SnapshotTask;
@@ -62,7 +62,7 @@ impl<M: StateMachine> Inner<M> {
     ///
     /// Snapshots arrive one at a time, so each restore would finish before the next one starts, and they would share no journal
     /// commit. While many groups are joining, restores are therefore collected and started together, as a batch.
-    fn dispatch_by_size(&self, start: &mut dyn FnMut(Work)) {
+    fn dispatch_by_size(&self, start: &mut dyn FnMut(SnapshotWork)) {
         let SnapshotQueues {
             unclassified,
             large,
@@ -74,13 +74,13 @@ impl<M: StateMachine> Inner<M> {
         while let Some(work) = unclassified.take() {
             match work {
                 _ if !self.is_small(&work) => drop(work.enqueue(large)),
-                Work::Task(SnapshotTask::Restore(group, _)) if is_joining_or_leaving(group) => {
+                SnapshotWork::Task(SnapshotTask::Restore(group, _)) if is_joining_or_leaving(group) => {
                     if batch.is_empty() {
                         deadline = Instant::now() + BATCH_TIMEOUT;
                     }
                     batch.push(work);
                 }
-                Work::Begin(_) | Work::Task(_) => start(work),
+                SnapshotWork::Begin(_) | SnapshotWork::Task(_) => start(work),
             }
             // A batch takes half of the joining groups, so that the other half receives its snapshots while the batch is restored.
             let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
@@ -92,18 +92,18 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    fn is_small(&self, work: &Work) -> bool {
+    fn is_small(&self, work: &SnapshotWork) -> bool {
         let machine = &self.parts.machine;
         let file_bytes = |group, index| {
             let file = self.parts.snapshots.open(group, index);
             file.map_or(u64::MAX, |file| file.bytes())
         };
         let bytes = match work {
-            Work::Begin(group) => machine.snapshot_bytes(*group),
-            Work::Task(SnapshotTask::Restore(group, snapshot)) => {
+            SnapshotWork::Begin(group) => machine.snapshot_bytes(*group),
+            SnapshotWork::Task(SnapshotTask::Restore(group, snapshot)) => {
                 file_bytes(*group, snapshot.index)
             }
-            Work::Task(task) => machine.snapshot_bytes(task.group()),
+            SnapshotWork::Task(task) => machine.snapshot_bytes(task.group()),
         };
         bytes < machine.small_snapshot_bytes()
     }

@@ -24,12 +24,12 @@ const LAZY_TICKS: u32 = 4;
 
 /// The tick schedule of all replicas of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Clocks {
+pub(super) struct TickScheduler {
     /// The groups that receive ticks. The value is true for a lazy replica.
     ticking: FxHashMap<GroupId, bool>,
     /// Pending updates of `ticking`, in order. `Some(is_lazy)` sets a group's mode, and `None` removes the group. The updates are
     /// applied together, which causes fewer CPU cache misses.
-    pending_updates: Vec<(GroupId, Option<bool>)>,
+    mode_changes: Vec<(GroupId, Option<bool>)>,
     /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early, and is then reused.
     timers: BTreeSet<(u64, GroupId)>,
     /// Peers that have just connected, each with the tick in which this shard's leaders will be notified.
@@ -38,7 +38,7 @@ pub(super) struct Clocks {
 
 /// The tick schedule of one replica.
 #[derive(Debug, Default)]
-pub(super) struct Clock {
+pub(super) struct TickState {
     /// Whether the replica receives ticks, lazily or not.
     is_ticking: bool,
     /// The last tick that the core has received, if the replica is lazy.
@@ -52,7 +52,7 @@ pub(super) struct Clock {
     skips_tick: bool,
 }
 
-impl Clock {
+impl TickState {
     /// Returns the clock for a replica that arrives from another shard.
     pub(super) fn after_move() -> Self {
         Self {
@@ -62,10 +62,10 @@ impl Clock {
     }
 }
 
-impl Clocks {
+impl TickScheduler {
     /// Returns the groups that receive this tick, sorted. They include all groups with a waiting request.
     pub(super) fn groups_to_tick(&mut self, tick: u64) -> Vec<GroupId> {
-        for (group, is_lazy) in std::mem::take(&mut self.pending_updates) {
+        for (group, is_lazy) in std::mem::take(&mut self.mode_changes) {
             match is_lazy {
                 Some(is_lazy) => self.ticking.insert(group, is_lazy),
                 None => self.ticking.remove(&group),
@@ -83,12 +83,12 @@ impl Clocks {
 
     /// Adds a group that has moved to this shard, as awake.
     pub(super) fn add_moved(&mut self, group: GroupId) {
-        self.pending_updates.push((group, Some(false)));
+        self.mode_changes.push((group, Some(false)));
     }
 
     /// Stops the ticks of a group that has quiesced or is no longer on this shard.
     pub(super) fn remove(&mut self, group: GroupId) {
-        self.pending_updates.push((group, None));
+        self.mode_changes.push((group, None));
     }
 
     /// Takes the timers that are due by `tick`.
@@ -112,12 +112,12 @@ impl<P, R> Replica<P, R> {
 
     /// Passes the time that has elapsed up to `tick` to a lazy or quiesced core. Call this before any other input.
     pub(super) fn pass_skipped_ticks(&mut self, tick: u64) {
-        if let Some(last_tick) = &mut self.clock.lazy_last_tick {
+        if let Some(last_tick) = &mut self.tick_state.lazy_last_tick {
             for _ in std::mem::replace(last_tick, tick)..tick {
                 self.raft.step(Input::Tick);
             }
-        } else if self.clock.quiesced_until > 0 {
-            let remaining_ticks = self.clock.quiesced_until.saturating_sub(tick);
+        } else if self.tick_state.quiesced_until > 0 {
+            let remaining_ticks = self.tick_state.quiesced_until.saturating_sub(tick);
             // A quiesced ("resting") core needs no ticks, only the number that remain until it wakes.
             (self.raft).advance_quiescence(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
@@ -126,11 +126,11 @@ impl<P, R> Replica<P, R> {
     /// Resumes the replica's ticks from the current one.
     fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
         self.pass_skipped_ticks(turn.ticks);
-        self.clock.quiesced_until = 0;
-        self.clock.is_ticking = true;
-        self.clock.lazy_last_tick = is_lazy.then_some(turn.ticks);
-        turn.clocks
-            .pending_updates
+        self.tick_state.quiesced_until = 0;
+        self.tick_state.is_ticking = true;
+        self.tick_state.lazy_last_tick = is_lazy.then_some(turn.ticks);
+        turn.tick_scheduler
+            .mode_changes
             .push((self.group, Some(is_lazy)));
     }
 
@@ -142,17 +142,17 @@ impl<P, R> Replica<P, R> {
         let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
         if quiescence_ticks == 0 || is_busy {
             let is_lazy = !is_busy
-                && !self.clock.skips_tick
+                && !self.tick_state.skips_tick
                 // A replica has `transitions` during a membership change, a repair of its state, or a move to another shard.
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
-            if !self.clock.is_ticking || is_lazy != self.clock.lazy_last_tick.is_some() {
+            if !self.tick_state.is_ticking || is_lazy != self.tick_state.lazy_last_tick.is_some() {
                 self.wake(turn, is_lazy);
             }
-        } else if self.clock.quiesced_until == 0 {
-            turn.clocks.remove(self.group);
-            (self.clock.is_ticking, self.clock.lazy_last_tick) = (false, None);
-            self.clock.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
+        } else if self.tick_state.quiesced_until == 0 {
+            turn.tick_scheduler.remove(self.group);
+            (self.tick_state.is_ticking, self.tick_state.lazy_last_tick) = (false, None);
+            self.tick_state.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
             self.set_timer(turn);
             // A quiesced replica should use little memory.
             self.proposals.shrink_to_fit();
@@ -164,35 +164,35 @@ impl<P, R> Replica<P, R> {
 
     /// Ensures that the timer fires no later than the end of quiescence.
     fn set_timer(&mut self, turn: &mut Turn<P, R>) {
-        let Clock {
+        let TickState {
             quiesced_until,
             timer_tick,
             ..
-        } = self.clock;
+        } = self.tick_state;
         if timer_tick == 0 || timer_tick > quiesced_until {
-            turn.clocks.timers.remove(&(timer_tick, self.group));
-            turn.clocks.timers.insert((quiesced_until, self.group));
-            self.clock.timer_tick = quiesced_until;
+            turn.tick_scheduler.timers.remove(&(timer_tick, self.group));
+            turn.tick_scheduler.timers.insert((quiesced_until, self.group));
+            self.tick_state.timer_tick = quiesced_until;
         }
     }
 
     /// Wakes the replica, or sets the timer again if a later quiescence period has begun.
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
-        self.clock.timer_tick = 0;
-        if self.clock.quiesced_until > turn.ticks {
+        self.tick_state.timer_tick = 0;
+        if self.tick_state.quiesced_until > turn.ticks {
             self.set_timer(turn);
-        } else if !self.clock.is_ticking {
+        } else if !self.tick_state.is_ticking {
             self.wake(turn, false);
         }
     }
 
     /// Passes a tick to the core, and advances the replica's own timeouts.
     pub(super) fn on_tick(&mut self, turn: &mut Turn<P, R>) {
-        if std::mem::take(&mut self.clock.skips_tick) {
+        if std::mem::take(&mut self.tick_state.skips_tick) {
             return;
         }
         self.raft.set_time(turn.now);
-        if self.clock.lazy_last_tick.is_some() {
+        if self.tick_state.lazy_last_tick.is_some() {
             self.pass_skipped_ticks(turn.ticks);
         } else {
             self.raft.step(Input::Tick);
@@ -222,7 +222,7 @@ impl<P, R> Shard<P, R> {
     #[doc(hidden)]
     pub fn on_peer_up(&mut self, node: NodeId) {
         self.turn
-            .clocks
+            .tick_scheduler
             .connected_peers
             .push((self.turn.ticks + 2, node));
     }
@@ -231,7 +231,7 @@ impl<P, R> Shard<P, R> {
     fn notify_of_connected_peers(&mut self) {
         let Self { groups, turn, .. } = self;
         let ready = turn
-            .clocks
+            .tick_scheduler
             .connected_peers
             .extract_if(.., |(tick, _)| *tick <= turn.ticks);
         for (_, node) in ready.collect::<Vec<_>>() {
@@ -251,21 +251,21 @@ impl<P, R> Shard<P, R> {
         self.notify_of_connected_peers();
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
-        for (timer_tick, group) in turn.clocks.take_due_timers(turn.ticks) {
+        for (timer_tick, group) in turn.tick_scheduler.take_due_timers(turn.ticks) {
             let replica = groups.get_mut(&group);
-            if let Some(replica) = replica.filter(|replica| replica.clock.timer_tick == timer_tick)
+            if let Some(replica) = replica.filter(|replica| replica.tick_state.timer_tick == timer_tick)
             {
                 replica.on_timer(turn);
             }
         }
-        for group in turn.clocks.groups_to_tick(turn.ticks) {
+        for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             self.queue.push(group, Step::Tick);
         }
         // Free the memory that a burst of work has allocated.
         self.queue.shrink();
         (self.spare_batch, turn.spare_effects) = Default::default();
         // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
-        let ticking = &mut turn.clocks.ticking;
+        let ticking = &mut turn.tick_scheduler.ticking;
         ticking.shrink_to(4 * ticking.len());
         // Leader balancing: the shard asks for the groups that this node should lead, and offers others to its peers.
         self.request_leaderships();

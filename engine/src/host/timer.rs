@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Commands of one group that wait for a read index.
-struct Unconfirmed {
+struct UnconfirmedCommands {
     group: GroupId,
     commands: Vec<Bytes>,
     read: oneshot::Receiver<Result<Index, ReadError>>,
@@ -43,8 +43,8 @@ struct Unconfirmed {
 
 impl<M: StateMachine> Inner<M> {
     /// The body of the timer thread. Returns when the host stops.
-    pub(super) fn run_clock(&self) {
-        let mut balancer = Balancer::new(self.shards.len());
+    pub(super) fn run_timer(&self) {
+        let mut balancer = Balancer::new(self.mailboxes.len());
         let mut unconfirmed = Vec::new();
         while !self.stopping.load(Ordering::Acquire) {
             let interval_start = Instant::now();
@@ -69,10 +69,10 @@ impl<M: StateMachine> Inner<M> {
         &self,
         commands: &[(GroupId, Bytes)],
         requested_at: Instant,
-    ) -> Option<Unconfirmed> {
+    ) -> Option<UnconfirmedCommands> {
         let (group, (sender, read)) = (commands.first()?.0, oneshot::channel());
         self.push_machine_request(group, ShardInput::Read(group, sender));
-        Some(Unconfirmed {
+        Some(UnconfirmedCommands {
             group,
             commands: commands.iter().map(|(_, bytes)| bytes.clone()).collect(),
             read,
@@ -82,7 +82,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Waits for one interval, and meanwhile proposes the commands whose read index arrives.
-    fn propose_for_one_interval(&self, unconfirmed: &mut Vec<Unconfirmed>) {
+    fn propose_for_one_interval(&self, unconfirmed: &mut Vec<UnconfirmedCommands>) {
         let end = Instant::now() + INTERVAL;
         while let Some(remaining) = end.checked_duration_since(Instant::now())
             && !self.stopping.load(Ordering::Acquire)
@@ -101,7 +101,7 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them.
-    fn propose_confirmed(&self, confirmed: &mut Unconfirmed) {
+    fn propose_confirmed(&self, confirmed: &mut UnconfirmedCommands) {
         let has_leadership_changed = match self.leading.since(confirmed.group) {
             Some(leading_since) => leading_since > confirmed.requested_at,
             None => confirmed.was_leading,
