@@ -158,7 +158,11 @@ impl<M: StateMachine, P> Applier<M, P> {
                     }
                 }
                 ApplyTask::Apply(group, blocks) => {
-                    entries.extend(blocks.iter().flat_map(|b| b.entries().map(|e| (group, e))));
+                    entries.extend(
+                        blocks
+                            .iter()
+                            .flat_map(|block| block.entries().map(|entry| (group, entry))),
+                    );
                 }
                 // A witness is a voter without a state. Its applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
@@ -234,7 +238,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     ) {
         assert_eq!(outputs.len(), entries.len(), "one result for each entry");
         let mut outputs = outputs.into_iter();
-        for group_entries in entries.chunk_by(|one, next| one.0 == next.0) {
+        for group_entries in entries.chunk_by(|(group, _), (next_group, _)| group == next_group) {
             let Some(&(group, _)) = group_entries.first() else {
                 continue;
             };
@@ -256,16 +260,12 @@ impl<M: StateMachine, P> Applier<M, P> {
                 apply_state.waiting.clear(); // frees the memory of an idle group
             }
             let (applied, _) = apply_state.applied;
-            // A report for the same group at the end of the list is updated instead of repeated.
-            match round
-                .marks
-                .last_mut()
-                .filter(|reported| reported.0 == group)
-            {
-                // No entry of this group was applied, so there is no new index to report.
-                _ if round.entries == entry_count_before => {}
-                Some(reported) => reported.1 = applied,
-                None => round.marks.push((group, applied)),
+            if round.entries > entry_count_before {
+                // A report for the same group at the end of the list is updated instead of repeated.
+                match round.marks.last_mut() {
+                    Some((last_group, index)) if *last_group == group => *index = applied,
+                    _ => round.marks.push((group, applied)),
+                }
             }
             if let Some((index, error)) = failure {
                 self.halt(group, index, error, round);

@@ -26,6 +26,13 @@ pub const HEADER_BYTES: usize = 32;
 pub const ENTRY_HEADER_BYTES: usize = 5;
 /// The maximum size of a block, in bytes. A larger length is rejected before anything is allocated.
 pub const MAX_BLOCK_BYTES: usize = 64 << 20;
+// The offsets of the header's fields.
+const CHECKSUM_OFFSET: usize = 0;
+const LENGTH_OFFSET: usize = 4;
+const FIRST_INDEX_OFFSET: usize = 8;
+const TERM_OFFSET: usize = 16;
+const COUNT_OFFSET: usize = 24;
+const FLAGS_OFFSET: usize = 28;
 /// A block up to this size is stored in the same allocation as its reference count, so that both share cache lines.
 const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
@@ -116,11 +123,11 @@ impl Block {
             !entries.is_empty() && first > Index::ZERO,
             "a block has entries, from 1"
         );
-        let payload: usize = entries
+        let entry_bytes: usize = entries
             .iter()
-            .map(|(_, p)| p.len() + ENTRY_HEADER_BYTES)
+            .map(|(_, payload)| payload.len() + ENTRY_HEADER_BYTES)
             .sum();
-        let total = HEADER_BYTES + payload;
+        let total = HEADER_BYTES + entry_bytes;
         assert!(total <= MAX_BLOCK_BYTES, "block of {total} bytes");
         let count = u32::try_from(entries.len()).expect("fewer entries than bytes");
         let mut bytes = BytesMut::with_capacity(total);
@@ -152,11 +159,13 @@ impl Block {
             return Err(BlockError::Short);
         }
         bytes.truncate(length);
-        if u32_at(&bytes, 0) != crc32fast::hash(bytes.get(4..).ok_or(BlockError::Short)?) {
+        if u32_at(&bytes, CHECKSUM_OFFSET)
+            != crc32fast::hash(bytes.get(4..).ok_or(BlockError::Short)?)
+        {
             return Err(BlockError::Checksum);
         }
-        let first = Index(u64_at(&bytes, 8));
-        let count = u32_at(&bytes, 24);
+        let first = Index(u64_at(&bytes, FIRST_INDEX_OFFSET));
+        let count = u32_at(&bytes, COUNT_OFFSET);
         let end = first
             .0
             .checked_add(u64::from(count))
@@ -164,21 +173,23 @@ impl Block {
         if first == Index::ZERO || count == 0 || end == u64::MAX {
             return Err(BlockError::Malformed);
         }
-        let mut at = HEADER_BYTES;
+        let mut offset = HEADER_BYTES;
         let mut expected_flags = 0;
         for _ in 0..count {
             let header = bytes
-                .get(at..at + ENTRY_HEADER_BYTES)
+                .get(offset..offset + ENTRY_HEADER_BYTES)
                 .ok_or(BlockError::Malformed)?;
             let kind = header.last().copied().and_then(EntryKind::from_u8);
             let kind = kind.ok_or(BlockError::Malformed)?;
             expected_flags |= conf_change_flag(std::iter::once(kind));
-            at += ENTRY_HEADER_BYTES + u32_at(header, 0) as usize;
+            offset += ENTRY_HEADER_BYTES + u32_at(header, 0) as usize;
         }
-        if at != bytes.len() || u32_at(&bytes, 28) & !FLAG_HEADERS_ONLY != expected_flags {
+        if offset != bytes.len()
+            || u32_at(&bytes, FLAGS_OFFSET) & !FLAG_HEADERS_ONLY != expected_flags
+        {
             return Err(BlockError::Malformed);
         }
-        let term = Term(u64_at(&bytes, 16));
+        let term = Term(u64_at(&bytes, TERM_OFFSET));
         Ok(Self {
             bytes,
             first,
@@ -198,7 +209,7 @@ impl Block {
         if bytes.len() < HEADER_BYTES {
             return Err(BlockError::Short);
         }
-        let length = u32_at(bytes, 4) as usize;
+        let length = u32_at(bytes, LENGTH_OFFSET) as usize;
         if !(HEADER_BYTES + ENTRY_HEADER_BYTES..=MAX_BLOCK_BYTES).contains(&length) {
             return Err(BlockError::Malformed);
         }
@@ -212,7 +223,7 @@ impl Block {
 
     /// The block's own checksum, its first four bytes.
     pub fn checksum(&self) -> u32 {
-        u32_at(&self.bytes, 0)
+        u32_at(&self.bytes, CHECKSUM_OFFSET)
     }
 
     /// Index of the first entry.
@@ -234,13 +245,13 @@ impl Block {
     /// Whether the block is in the form that a witness stores, without the payloads of commands.
     #[inline]
     pub fn is_headers_only(&self) -> bool {
-        u32_at(&self.bytes, 28) & FLAG_HEADERS_ONLY != 0
+        u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_HEADERS_ONLY != 0
     }
 
     /// Whether an entry in it changes the configuration.
     #[inline]
     pub fn has_conf_change(&self) -> bool {
-        u32_at(&self.bytes, 28) & FLAG_CONF_CHANGE != 0
+        u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_CONF_CHANGE != 0
     }
 
     /// The number of entries.
@@ -255,17 +266,17 @@ impl Block {
         reason = "`decode` has checked each entry"
     )]
     pub fn entries(&self) -> impl Iterator<Item = Entry> + '_ {
-        let mut at = HEADER_BYTES;
-        (0..u64::from(self.count)).map(move |i| {
-            let length = u32_at(&self.bytes, at) as usize;
-            let kind = EntryKind::from_u8(self.bytes[at + 4]).expect("checked by decode");
-            let start = at + ENTRY_HEADER_BYTES;
-            at = start + length;
+        let mut offset = HEADER_BYTES;
+        (0..u64::from(self.count)).map(move |position| {
+            let length = u32_at(&self.bytes, offset) as usize;
+            let kind = EntryKind::from_u8(self.bytes[offset + 4]).expect("checked by decode");
+            let start = offset + ENTRY_HEADER_BYTES;
+            offset = start + length;
             Entry {
-                index: Index(self.first.0 + i),
+                index: Index(self.first.0 + position),
                 term: self.term,
                 kind,
-                payload: self.bytes.slice(start..at),
+                payload: self.bytes.slice(start..offset),
             }
         })
     }
@@ -281,9 +292,11 @@ impl Block {
         if (first, last) == (self.first, self.last()) {
             return self.clone();
         }
-        let part = self.entries().filter(|e| (first..=last).contains(&e.index));
-        let entries: Vec<_> = part.map(|e| (e.kind, e.payload)).collect();
-        let flags = u32_at(&self.bytes, 28) & FLAG_HEADERS_ONLY;
+        let part = self
+            .entries()
+            .filter(|entry| (first..=last).contains(&entry.index));
+        let entries: Vec<_> = part.map(|entry| (entry.kind, entry.payload)).collect();
+        let flags = u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_HEADERS_ONLY;
         Self::encode_with_flags(first, self.term, &entries, flags)
     }
 
@@ -292,9 +305,9 @@ impl Block {
     pub fn headers_only(&self) -> Self {
         let entries: Vec<_> = self
             .entries()
-            .map(|e| match e.kind {
-                EntryKind::Normal | EntryKind::Noop => (e.kind, Bytes::new()),
-                EntryKind::ConfChange => (e.kind, e.payload),
+            .map(|entry| match entry.kind {
+                EntryKind::Normal | EntryKind::Noop => (entry.kind, Bytes::new()),
+                EntryKind::ConfChange => (entry.kind, entry.payload),
             })
             .collect();
         Self::encode_with_flags(self.first, self.term, &entries, FLAG_HEADERS_ONLY)
@@ -324,8 +337,8 @@ fn conf_change_flag(mut kinds: impl Iterator<Item = EntryKind>) -> u32 {
     clippy::expect_used,
     reason = "the caller has a whole header"
 )]
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }
 
 #[inline]
@@ -334,6 +347,6 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     clippy::expect_used,
     reason = "the caller has a whole header"
 )]
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }

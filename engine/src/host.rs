@@ -10,7 +10,6 @@ mod addresses;
 mod applying;
 mod backup;
 mod balance;
-mod timer;
 mod leadership;
 mod members;
 mod observer;
@@ -22,6 +21,7 @@ mod stalls;
 mod status;
 mod threads;
 mod timeline;
+mod timer;
 mod turns;
 mod wake_ups;
 
@@ -55,7 +55,7 @@ use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Membership;
-use crate::shard::{Fetch, PeerBudget, Shard, ShardInput, Supervision, TurnEffects, RejoinPolicy};
+use crate::shard::{Fetch, PeerBudget, RejoinPolicy, Shard, ShardInput, Supervision, TurnEffects};
 use crate::snapshot::SnapshotStore;
 use crate::start::Start;
 use crate::state_machine::{GroupError, StateMachine};
@@ -144,7 +144,6 @@ struct Inner<M: StateMachine> {
     parts: Parts<M>,
     /// The origin of the shards' clock.
     started_at: Instant,
-    /// The mailbox of each shard.
     mailboxes: Vec<ShardMailbox<M>>,
     /// Each shard's Raft state, and what is needed to run its turns.
     runners: Vec<ShardRunner<M>>,
@@ -195,7 +194,6 @@ impl<M: StateMachine> Host<M> {
         Self::start_with(config, parts, RejoinPolicy::Manual)
     }
 
-    /// Starts the host. `rejoin_policy` says whether a replica that has lost its data rejoins its group automatically.
     fn start_with(
         config: Config,
         parts: Parts<M>,
@@ -203,15 +201,15 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Self, StartError> {
         config.validate()?;
         let seed = config.seed.unwrap_or_else(rand::random);
-        let count = config.shards as usize;
+        let shard_count = config.shards as usize;
         let inner = Arc::new(Inner {
             started_at: Instant::now(),
-            mailboxes: (0..count).map(|_| Mailbox::default()).collect(),
-            runners: (0..count).map(|_| ShardRunner::new()).collect(),
+            mailboxes: (0..shard_count).map(|_| Mailbox::default()).collect(),
+            runners: (0..shard_count).map(|_| ShardRunner::new()).collect(),
             shard_map: ShardMap::default(),
-            tick_tasks: (0..count).map(|_| Mutex::default()).collect(),
-            busy_times: (0..count).map(|_| BusyTime::default()).collect(),
-            apply_stages: (0..count)
+            tick_tasks: (0..shard_count).map(|_| Mutex::default()).collect(),
+            busy_times: (0..shard_count).map(|_| BusyTime::default()).collect(),
+            apply_stages: (0..shard_count)
                 .map(|_| ApplyStage::new(&parts.machine))
                 .collect(),
             snapshot_queues: SnapshotQueues::new(),
@@ -245,14 +243,12 @@ impl<M: StateMachine> Host<M> {
             machine: &inner.parts.machine,
             snapshots: &*inner.parts.snapshots,
         };
-        let mut shards = start.new_shards(
-            seed,
-            rejoin_policy,
-            &inner.peer_budget,
-            &inner.supervision,
-        );
+        let mut shards =
+            start.new_shards(seed, rejoin_policy, &inner.peer_budget, &inner.supervision);
         start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
-        let observer = Arc::new(Observer(Arc::downgrade(&inner)));
+        let observer = Arc::new(Observer {
+            host: Arc::downgrade(&inner),
+        });
         inner.parts.log.set_observer(observer.clone());
         let host = Self {
             inner,
@@ -297,10 +293,10 @@ impl<M: StateMachine> Host<M> {
     /// Asks a group's leader to transfer its leadership to `to`, which must be a voter. The leader aborts the transfer after an
     /// election timeout. The outcome appears in the group's status and events.
     pub fn transfer_leadership(&self, group: GroupId, to: NodeId) {
-        if (self
+        if self
             .inner
-            .push(group, ShardInput::TransferLeadership(group, to)))
-        .is_err()
+            .push(group, ShardInput::TransferLeadership(group, to))
+            .is_err()
         {
             tracing::debug!(%group, "a leadership transfer was dropped: the host is stopping");
         }
@@ -312,7 +308,11 @@ impl<M: StateMachine> Host<M> {
     /// If the state survives a restart ([`StateMachine::keeps_state`]), the snapshot file serves only peers and exports. It is then
     /// deleted after 15 s without use, provided that another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
-        if (self.inner.push(group, ShardInput::MakeSnapshot(group))).is_err() {
+        if self
+            .inner
+            .push(group, ShardInput::MakeSnapshot(group))
+            .is_err()
+        {
             tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
         }
     }
@@ -329,7 +329,11 @@ impl<M: StateMachine> Host<M> {
     /// Moves a group to another shard of this node, unless the group is busy with a long operation. The host also moves groups
     /// automatically when the load of its shards is uneven, and counts all moves in [`Metrics::moved`].
     pub fn move_to_shard(&self, group: GroupId, shard: u32) {
-        if (self.inner.push(group, ShardInput::Move(group, shard))).is_err() {
+        if self
+            .inner
+            .push(group, ShardInput::Move(group, shard))
+            .is_err()
+        {
             tracing::debug!(%group, "a move request was dropped: the host is stopping");
         }
     }
@@ -398,7 +402,11 @@ impl<M: StateMachine> Host<M> {
     /// ([`Host::make_snapshot`]) or in the state machine itself. A peer that needs a compacted entry is sent a snapshot. The
     /// outcome appears in the group's status and events.
     pub fn compact(&self, group: GroupId, index: Index) {
-        if (self.inner.push(group, ShardInput::Compact(group, index))).is_err() {
+        if self
+            .inner
+            .push(group, ShardInput::Compact(group, index))
+            .is_err()
+        {
             tracing::debug!(%group, "a compaction request was dropped: the host is stopping");
         }
     }
@@ -462,7 +470,8 @@ impl<M: StateMachine> Inner<M> {
     /// Pushes an input into the mailbox of a group's shard. Fails if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>) -> Result<(), ()> {
         let push = |shard_id: usize| self.mailboxes[shard_id].push(input).map_err(drop);
-        self.shard_map.with_shard_of(group, self.mailboxes.len(), push)
+        self.shard_map
+            .with_shard_of(group, self.mailboxes.len(), push)
     }
 
     /// Sends a request to the shard of a group, and waits for its reply. `None` if the shard has stopped.
@@ -552,18 +561,7 @@ impl<M: StateMachine> Inner<M> {
             }
         }
         if !effects.events.is_empty() {
-            for event in &effects.events {
-                match event {
-                    GroupEvent::LeaderUpdated { leader, .. } if leader.is_some() => {
-                        self.metrics.leader_changes.inc();
-                    }
-                    GroupEvent::Halted { .. } => drop(self.metrics.halted.inc()),
-                    // Other events have no metric.
-                    _ => {}
-                }
-            }
-            self.leading.on_events(&effects.events, self.config.node);
-            self.parts.events.on_events(effects.events);
+            self.publish_events(effects.events);
         }
         for (waiter, error) in effects.refused {
             drop(waiter.response.send(Err(error)));
@@ -574,6 +572,22 @@ impl<M: StateMachine> Inner<M> {
         }
         self.apply_inline(shard_id, inline_apply_tasks);
         unsent
+    }
+
+    /// Updates the metrics and the set of groups that this node leads, and passes the events to the application.
+    fn publish_events(&self, events: Vec<GroupEvent>) {
+        for event in &events {
+            match event {
+                GroupEvent::LeaderUpdated { leader, .. } if leader.is_some() => {
+                    self.metrics.leader_changes.inc();
+                }
+                GroupEvent::Halted { .. } => drop(self.metrics.halted.inc()),
+                // Other events have no metric.
+                _ => {}
+            }
+        }
+        self.leading.on_events(&events, self.config.node);
+        self.parts.events.on_events(events);
     }
 
     /// Passes an input from one shard to another.

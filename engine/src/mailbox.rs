@@ -1,4 +1,8 @@
 //! A thread's input queue: many producers push items, and one consumer takes all of them after a single wake-up.
+//!
+//! The host has one mailbox for each event loop, and one for each thread that applies entries. Under load, items accumulate while the
+//! consumer works, and are then handled as one batch. Client requests and peer messages have separate size limits, so that a flood of
+//! one kind does not shut out the other.
 
 use std::time::Instant;
 
@@ -49,7 +53,7 @@ pub struct Weight {
 impl Weight {
     /// Returns the sum of both weights if it is within `limit`. If `self` has no bytes, the byte limit is ignored, so that an
     /// oversized item is accepted eventually.
-    fn with(self, other: Self, limit: Self) -> Option<Self> {
+    fn add_within_limit(self, other: Self, limit: Self) -> Option<Self> {
         let sum = Self {
             count: self.count + other.count,
             bytes: self.bytes + other.bytes,
@@ -156,7 +160,7 @@ impl<T> Mailbox<T> {
         limit: Weight,
     ) -> Result<(), (T, bool)> {
         let mut state = self.state.lock();
-        let new_weight = state.weights[lane as usize].with(weight, limit);
+        let new_weight = state.weights[lane as usize].add_within_limit(weight, limit);
         let Some(new_weight) = new_weight.filter(|_| !state.closed) else {
             return Err((item, state.closed));
         };
@@ -200,14 +204,13 @@ impl<T> Mailbox<T> {
     pub(crate) fn give_back(&self, has_work: bool) {
         let mut state = self.state.lock();
         let previous_owner = std::mem::replace(&mut state.owner, Owner::Asleep);
-        if has_work
-            || previous_owner
-                == (Owner::Borrowed {
-                    deadline_passed: true,
-                })
-            || state.closed
-            || !state.items.is_empty()
-        {
+        let has_deadline_passed = matches!(
+            previous_owner,
+            Owner::Borrowed {
+                deadline_passed: true
+            }
+        );
+        if has_work || has_deadline_passed || state.closed || !state.items.is_empty() {
             self.wake_owner(&mut state);
         }
     }
@@ -232,7 +235,9 @@ impl<T> Mailbox<T> {
                     self.wake.wait(&mut state);
                 }
                 (_, None) => self.wake.wait(&mut state),
-                (_, Some(at)) => deadline_passed = self.wake.wait_until(&mut state, at).timed_out(),
+                (_, Some(deadline)) => {
+                    deadline_passed = self.wake.wait_until(&mut state, deadline).timed_out();
+                }
             }
         }
         if was_empty {

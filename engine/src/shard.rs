@@ -15,19 +15,18 @@
 mod apply_budget;
 mod bootstrap;
 mod cache_budget;
-mod ticks;
 mod durability;
 mod effects;
 mod exports;
 mod fetches;
 mod joining;
 mod leader_balance;
+mod leader_transfers;
 mod membership;
 mod moving;
 mod pacing;
 mod peer_budget;
 mod peer_silence;
-mod leader_transfers;
 mod recovery;
 mod refill;
 mod rejoining;
@@ -44,6 +43,7 @@ pub mod scenarios;
 mod snapshots;
 mod status;
 mod supervision;
+mod ticks;
 mod transitions;
 mod turn;
 
@@ -161,7 +161,13 @@ pub struct Shard<P, R> {
 impl<P, R> Shard<P, R> {
     /// Creates an empty shard. `is_state_persistent` is whether the state machine's flushed state survives a restart.
     /// `seed` initializes the random election timeouts and the request numbers.
-    pub fn new(id: u32, config: Config, log: Arc<dyn Log>, is_state_persistent: bool, seed: u64) -> Self {
+    pub fn new(
+        id: u32,
+        config: Config,
+        log: Arc<dyn Log>,
+        is_state_persistent: bool,
+        seed: u64,
+    ) -> Self {
         Self {
             id,
             groups: Replicas::default(),
@@ -210,12 +216,12 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. `Input::Wish` starts
-            // that request. It is skipped if an interrupted rejoin has already been resumed.
+            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. That request is
+            // not needed if an interrupted rejoin has already been resumed.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
-                replica.step(turn, Input::Wish(Some(desired_membership)));
+                replica.set_desired_membership(turn, Some(desired_membership));
             }
         });
     }
@@ -585,7 +591,9 @@ impl MergedWrites {
     fn new(with_meta: Vec<GroupWrite>) -> Self {
         let positions = with_meta.iter().enumerate();
         Self {
-            with_meta: positions.map(|(at, write)| (write.group, at)).collect(),
+            with_meta: positions
+                .map(|(position, write)| (write.group, position))
+                .collect(),
             all: with_meta,
         }
     }
@@ -596,9 +604,9 @@ impl MergedWrites {
             return;
         }
         match self.with_meta.get(&write.group) {
-            Some(&at) => {
-                let meta = write.meta.or(self.all[at].meta.take());
-                self.all[at] = GroupWrite { meta, ..write };
+            Some(&position) => {
+                let meta = write.meta.or(self.all[position].meta.take());
+                self.all[position] = GroupWrite { meta, ..write };
             }
             None => self.all.push(write),
         }

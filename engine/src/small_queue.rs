@@ -49,9 +49,10 @@ impl<T> SmallQueue<T> {
         self.tail().and_then(VecDeque::back).or(self.front())
     }
 
-    pub fn get(&self, at: usize) -> Option<&T> {
-        at.checked_sub(1)
-            .map_or(self.front(), |at| self.tail()?.get(at))
+    pub fn get(&self, index: usize) -> Option<&T> {
+        index
+            .checked_sub(1)
+            .map_or(self.front(), |index| self.tail()?.get(index))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &T> {
@@ -102,9 +103,9 @@ impl<T> SmallQueue<T> {
             .or_else(|| self.first.take())
     }
 
-    pub fn remove(&mut self, at: usize) -> Option<T> {
-        match at.checked_sub(1) {
-            Some(at) => self.tail.as_mut()?.remove(at),
+    pub fn remove(&mut self, index: usize) -> Option<T> {
+        match index.checked_sub(1) {
+            Some(index) => self.tail.as_mut()?.remove(index),
             None => self.pop_front(),
         }
     }
@@ -124,8 +125,8 @@ impl<T> SmallQueue<T> {
 impl<T> Index<usize> for SmallQueue<T> {
     type Output = T;
 
-    fn index(&self, at: usize) -> &T {
-        self.get(at).expect("an index within the queue")
+    fn index(&self, index: usize) -> &T {
+        self.get(index).expect("an index within the queue")
     }
 }
 

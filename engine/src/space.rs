@@ -14,6 +14,7 @@
 //! figures.
 
 mod claim;
+mod ledger;
 mod loans;
 mod priority;
 mod slots;
@@ -22,13 +23,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
 pub use self::claim::Claim;
-use self::claim::ClaimTable;
+use self::ledger::{ClaimTable, Ledger};
 pub use self::loans::Purpose;
 pub use self::priority::{Priority, RESERVE_BYTES, Volume};
 pub use self::slots::{Slot, Slots};
@@ -64,46 +65,6 @@ pub struct Account {
     reserve_bytes: AtomicU64,
     /// The free bytes available to puts and log entries, as of the last measurement. Loans count as free.
     free_bytes_with_loans: AtomicU64,
-}
-
-/// The account's mutable state.
-struct Ledger {
-    /// The last measurement, less the bytes that claims have written since.
-    volume: Volume,
-    /// The bytes of applied entries that the store has yet to write.
-    unstored_bytes: u64,
-    claims: ClaimTable,
-    /// The loans that were granted for files whose writing has not started.
-    unstarted_loans: BTreeMap<GroupId, Weak<Claim>>,
-    /// The groups that cannot commit without this node, so that their entries may use the reserve.
-    dependent_groups: Arc<BTreeSet<GroupId>>,
-    /// The number of claims that were refused.
-    refusals: u64,
-}
-
-impl Ledger {
-    /// The bytes that will be free when the store has caught up.
-    fn free_bytes(&self) -> u64 {
-        self.volume.free_bytes.saturating_sub(self.unstored_bytes)
-    }
-
-    /// The free bytes that no claim has set aside.
-    fn unclaimed_bytes(&self) -> u64 {
-        let claimed = self.claims.totals().unwritten_bytes;
-        self.free_bytes().saturating_sub(claimed)
-    }
-
-    /// Fails, and counts a refusal, if more bytes are needed than are available.
-    fn check_fits(&mut self, needed_bytes: u64, available_bytes: u64) -> Result<(), NoRoom> {
-        if needed_bytes <= available_bytes {
-            return Ok(());
-        }
-        self.refusals += 1;
-        Err(NoRoom {
-            needed_bytes,
-            available_bytes,
-        })
-    }
 }
 
 impl Account {
@@ -150,9 +111,11 @@ impl Account {
         // A loan may have ended during the measurement, which then still counts its file as used. The larger total is therefore
         // taken.
         let lent = ledger.claims.totals().lent_bytes.max(lent_before);
-        let free_bytes_with_loans = loans::free_bytes_with_loans(ledger.free_bytes(), lent, reserve);
+        let free_bytes_with_loans =
+            loans::free_bytes_with_loans(ledger.free_bytes(), lent, reserve);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
-        self.free_bytes_with_loans.store(free_bytes_with_loans, Ordering::Relaxed);
+        self.free_bytes_with_loans
+            .store(free_bytes_with_loans, Ordering::Relaxed);
         ledger.volume
     }
 
@@ -166,8 +129,8 @@ impl Account {
         self.ledger.lock().unstored_bytes = bytes;
     }
 
-    /// Sets the groups that cannot commit without this node, because each of their quorums includes a voter with a full disk. Their
-    /// entries may use the reserve, with [`Priority::Freeing`].
+    /// Sets the groups that need this node: they cannot commit without it, because each of their quorums includes a voter with a full
+    /// disk. Their entries may use the reserve, with [`Priority::Freeing`].
     pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;
     }
@@ -219,7 +182,7 @@ impl Account {
 
     /// Claims bytes without checking that they are free, for a writer that limits itself by [`Self::room_to_rewrite`].
     pub fn hold(self: &Arc<Self>, bytes: u64) -> Claim {
-        let id = self.ledger.lock().claims.open(bytes, None);
+        let id = self.ledger.lock().claims.insert(bytes, None);
         Claim::new(self, id)
     }
 

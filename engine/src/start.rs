@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::StartError;
 use crate::raft::effects::Snapshot;
-use crate::shard::{Loaded, PeerBudget, Shard, Supervision, RejoinPolicy};
+use crate::shard::{Loaded, PeerBudget, RejoinPolicy, Shard, Supervision};
 use crate::snapshot::{SnapshotStore, delete_snapshots, restore};
 use crate::state_machine::{StateError, StateMachine};
 use crate::traits::{Log, StoredGroup};
@@ -24,8 +24,8 @@ pub(crate) struct Start<'a, M> {
 }
 
 impl<M: StateMachine> Start<'_, M> {
-    /// Creates the node's shards, without groups. `rejoin_policy` is the policy for a replica that has lost its data. All shards share
-    /// `peer_budget`, which limits the entries kept for lagging peers, and `supervision`, the state of the control plane.
+    /// Creates the node's shards, without groups. All shards share `peer_budget`, which limits the entries kept for lagging peers,
+    /// and `supervision`, through which the server manages replicas.
     pub fn new_shards<P, R>(
         &self,
         seed: u64,
@@ -142,8 +142,10 @@ pub fn load<M: StateMachine>(
         tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
     let is_damaged = stored_applied.is_none();
     let mut applied = stored_applied.unwrap_or_default();
-    // Each run in `terms` is `(first index, last index, term)`.
-    let last = stored.terms.last().map_or(compacted_index, |run| run.1);
+    let last = stored
+        .terms
+        .last()
+        .map_or(compacted_index, |&(_first, last, _term)| last);
     if applied > last {
         return Err(StartError::StateAhead {
             group,
@@ -229,11 +231,14 @@ fn tolerate_group_error<T, E: std::error::Error>(
 /// Returns the snapshots whose index and term match the log, in ascending index order, and deletes the others.
 fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
     let group = stored.group;
-    // `compacted` is the `(index, term)` of the last compacted entry. A run is `(first index, last index, term)`.
+    let (compacted_index, compacted_term) = stored.compacted;
     let term = |index: Index| -> Option<Term> {
-        let in_run = |run: &&(Index, Index, Term)| run.0 <= index && index <= run.1;
-        let entry = stored.terms.iter().find(in_run).map(|run| run.2);
-        entry.or((stored.compacted.0 == index).then_some(stored.compacted.1))
+        let run = stored
+            .terms
+            .iter()
+            .find(|(first, last, _)| (*first..=*last).contains(&index));
+        let entry_term = run.map(|&(_, _, term)| term);
+        entry_term.or((index == compacted_index).then_some(compacted_term))
     };
     let (usable, mismatched): (Vec<_>, Vec<_>) = store
         .of(group)

@@ -1,4 +1,4 @@
-//! A queue of long-running tasks for a small pool of threads.
+//! A queue of long-running tasks for a small pool of threads. The host uses it for snapshot work and for reads of old log entries.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -81,7 +81,9 @@ impl<T> TaskQueue<T> {
 
     /// Waits until [`Self::take`] would not block. Returns false if the deadline has passed. The queue must have one consumer.
     pub(crate) fn wait_until(&self, deadline: Instant) -> bool {
-        let is_idle = |it: &mut State<T>| !it.closed && it.urgent.is_empty() && it.tasks.is_empty();
+        let is_idle = |state: &mut State<T>| {
+            !state.closed && state.urgent.is_empty() && state.tasks.is_empty()
+        };
         self.wake
             .wait_while_until(&mut self.state.lock(), is_idle, deadline);
         Instant::now() < deadline

@@ -58,8 +58,8 @@ impl Entries {
         }
         let mut changed = Vec::new();
         for (node, address) in &peers {
-            let count = self.peers.entry(*node).or_default();
-            let count = count.entry(address.clone()).or_default();
+            let counts = self.peers.entry(*node).or_default();
+            let count = counts.entry(address.clone()).or_default();
             *count += 1;
             if *count == 1 {
                 changed.push(*node);

@@ -69,6 +69,15 @@ impl<M: StateMachine> ApplyStage<M> {
         }
     }
 
+    /// Adjusts the size limit of inline rounds to the speed of a round that has applied `entries` in `elapsed`.
+    fn update_inline_limit(&self, entries: usize, elapsed: Duration, tick: Duration) {
+        if let Some(nanos_per_entry) = elapsed.as_nanos().checked_div(entries as u128) {
+            let max_entries = (tick / INLINE_TICK_DIVISOR).as_nanos() / nanos_per_entry.max(1);
+            let max_entries = u64::try_from(max_entries).unwrap_or(u64::MAX);
+            self.inline_entries.store(max_entries, Ordering::Relaxed);
+        }
+    }
+
     /// Returns how long the current round has been running.
     pub fn busy_for(&self) -> Duration {
         self.round_start
@@ -99,8 +108,8 @@ impl<M: StateMachine> Inner<M> {
                     return false;
                 }
                 ApplyTask::Apply(_, blocks) => {
-                    entries += blocks.iter().map(|b| u64::from(b.count())).sum::<u64>();
-                    bytes += blocks.iter().map(|b| b.bytes().len()).sum::<usize>();
+                    entries += blocks.iter().map(|block| u64::from(block.count())).sum::<u64>();
+                    bytes += blocks.iter().map(|block| block.bytes().len()).sum::<usize>();
                 }
                 // `Await` only registers a proposal that waits for its entry, which is cheap.
                 ApplyTask::Await(..) => {}
@@ -180,16 +189,7 @@ impl<M: StateMachine> Inner<M> {
                     client.stamp(LatencyPhase::Apply, begin);
                     client.stamp(LatencyPhase::Store, end);
                 }
-                if let Some(nanos_per_entry) =
-                    (end - begin).as_nanos().checked_div(round.entries as u128)
-                {
-                    let max_entries = (self.config.tick / INLINE_TICK_DIVISOR).as_nanos()
-                        / nanos_per_entry.max(1);
-                    stage.inline_entries.store(
-                        u64::try_from(max_entries).unwrap_or(u64::MAX),
-                        Ordering::Relaxed,
-                    );
-                }
+                stage.update_inline_limit(round.entries, end - begin, self.config.tick);
                 self.report_round(shard_id, round)
             }
             Some(Err(error)) => {

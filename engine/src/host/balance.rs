@@ -45,24 +45,28 @@ impl Balancer {
 
     /// Asks the busiest shard to move work to the least busy one, if their loads differ enough.
     pub fn rebalance<M: StateMachine>(&mut self, inner: &Inner<M>) {
-        let time = self.measured_at.elapsed();
-        if time < INTERVAL {
+        let elapsed = self.measured_at.elapsed();
+        if elapsed < INTERVAL {
             return;
         }
         self.measured_at = Instant::now();
         let counters = inner.busy_times.iter().zip(&mut self.busy_nanos);
         let loads: Vec<u64> = counters
             .map(|(busy, previous_nanos)| {
-                let now = busy.0.load(Ordering::Relaxed);
-                let nanos = now - std::mem::replace(previous_nanos, now);
-                nanos * 1000 / u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+                let total_nanos = busy.0.load(Ordering::Relaxed);
+                let nanos = total_nanos - std::mem::replace(previous_nanos, total_nanos);
+                nanos * 1000 / u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
             })
             .collect();
-        if let Some((from, to, share)) = plan_move(&loads)
-            // A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
-            && inner.apply_stages[to as usize].busy_for() < inner.config.tick
-            && (inner.mailboxes[from].push(ShardInput::Relieve(to, share))).is_err()
-        {
+        let Some((from, to, share)) = plan_move(&loads) else {
+            return;
+        };
+        // A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
+        if inner.apply_stages[to as usize].busy_for() >= inner.config.tick {
+            return;
+        }
+        let request = ShardInput::Relieve(to, share);
+        if inner.mailboxes[from].push(request).is_err() {
             tracing::debug!("a rebalancing request was dropped: the host is stopping");
         }
     }

@@ -88,7 +88,9 @@ impl<M: StateMachine> Host<M> {
             loop {
                 let is_full_scan = still_led.is_empty();
                 let groups = self.status(&still_led).await;
-                let led_groups = groups.iter().filter(|s| s.role == RoleName::Leader);
+                let led_groups = groups
+                    .iter()
+                    .filter(|status| status.role == RoleName::Leader);
                 let led_groups: Vec<&GroupStatus> = led_groups.collect();
                 still_led = led_groups.iter().map(|status| status.group).collect();
                 moved = initially_led_count
@@ -157,21 +159,25 @@ fn transfer_target(
     attempt: usize,
 ) -> Result<NodeId, &'static str> {
     let members = &status.membership.members;
-    let may_lead = |id: &NodeId| members.get(id).map(|m| m.role) == Some(MemberRole::Voter);
-    let voters = status.followers.iter().filter(|f| may_lead(&f.node));
+    let may_lead =
+        |id: &NodeId| members.get(id).map(|member| member.role) == Some(MemberRole::Voter);
+    let voters = status
+        .followers
+        .iter()
+        .filter(|follower| may_lead(&follower.node));
     let voters: Vec<_> = voters.collect();
     if voters.is_empty() {
         return Err("it has no other voter with data");
     }
     let reachable = voters
         .iter()
-        .filter(|f| f.is_reached && is_eligible(f.node));
+        .filter(|follower| follower.is_reached && is_eligible(follower.node));
     let reachable: Vec<_> = reachable.collect();
-    let max_matched = reachable.iter().map(|f| f.matched).max();
+    let max_matched = reachable.iter().map(|follower| follower.matched).max();
     let max_matched = max_matched.ok_or(NO_REACHABLE_VOTER)?;
     let best: Vec<_> = reachable
         .iter()
-        .filter(|f| f.matched == max_matched)
+        .filter(|follower| follower.matched == max_matched)
         .collect();
     Ok(best[(status.group.0 as usize + attempt) % best.len()].node)
 }

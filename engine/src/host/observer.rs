@@ -22,12 +22,14 @@ const MAX_INLINE_MESSAGES: usize = 32;
 
 /// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference to the host is weak, because the
 /// host owns the log and the transport, and a strong reference would form a cycle.
-pub(super) struct Observer<M: StateMachine>(pub Weak<Inner<M>>);
+pub(super) struct Observer<M: StateMachine> {
+    pub host: Weak<Inner<M>>,
+}
 
 impl<M: StateMachine> Observer<M> {
     /// Pushes an input to a group's shard. `what` describes the input in a debug message if the host is stopping.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>, what: &str) {
-        if let Some(inner) = self.0.upgrade()
+        if let Some(inner) = self.host.upgrade()
             && inner.push(group, input).is_err()
         {
             tracing::debug!(%group, "{what} was dropped: the host is stopping");
@@ -38,7 +40,7 @@ impl<M: StateMachine> Observer<M> {
 impl<M: StateMachine> LogObserver for Observer<M> {
     /// Tells a shard that its log writes are durable, up to the write batch with the sequence number `ticket`.
     fn on_durable(&self, shard: u32, ticket: u64) {
-        if let Some(inner) = self.0.upgrade()
+        if let Some(inner) = self.host.upgrade()
             && let Some(mailbox) = inner.mailboxes.get(shard as usize)
             && mailbox.push(ShardInput::Durable(ticket)).is_err()
         {
@@ -50,7 +52,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     fn run_durable(&self, shard: u32, ticket: u64) {
         let shard_id = shard as usize;
         if let Some(inner) = self
-            .0
+            .host
             .upgrade()
             .filter(|inner| shard_id < inner.mailboxes.len())
         {
@@ -60,7 +62,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
 
     /// Stops the node from serving, because its log has failed.
     fn on_fenced(&self, error: &LogError) {
-        if let Some(inner) = self.0.upgrade() {
+        if let Some(inner) = self.host.upgrade() {
             inner.on_fatal_error(error);
         }
     }
@@ -111,7 +113,10 @@ impl<M: StateMachine> Inner<M> {
             bytes: self.config.queue_bytes / self.mailboxes.len(),
         };
         let count = envelopes.len();
-        let bytes = envelopes.iter().map(|e| e.message.payload_bytes()).sum();
+        let bytes = envelopes
+            .iter()
+            .map(|envelope| envelope.message.payload_bytes())
+            .sum();
         let (input, weight) = (ShardInput::Messages(envelopes), Weight { count, bytes });
         if let Err((ShardInput::Messages(refused), _)) =
             self.mailboxes[shard_id].push_bounded(input, Lane::Messages, weight, limit)
@@ -124,7 +129,7 @@ impl<M: StateMachine> Inner<M> {
 
 impl<M: StateMachine> TransportObserver for Observer<M> {
     fn on_messages(&self, envelopes: Vec<Envelope>) {
-        if let Some(inner) = self.0.upgrade() {
+        if let Some(inner) = self.host.upgrade() {
             inner.split_by_shard(envelopes, |shard_id, envelopes| {
                 inner.push_messages(shard_id, envelopes);
             });
@@ -134,7 +139,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     /// Like `on_messages`. For a small batch, the calling thread also runs the loops of the shards that are idle.
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         let is_small = envelopes.len() <= MAX_INLINE_MESSAGES;
-        let Some(inner) = self.0.upgrade().filter(|_| is_small) else {
+        let Some(inner) = self.host.upgrade().filter(|_| is_small) else {
             return self.on_messages(envelopes);
         };
         inner.split_by_shard(envelopes, |shard_id, envelopes| {
@@ -149,7 +154,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         kind: ConnectionKind,
         state: ConnectionState,
     ) {
-        if let Some(inner) = self.0.upgrade() {
+        if let Some(inner) = self.host.upgrade() {
             let connections = &inner.parts.connections;
             connections.on_connection(node, address, kind, state);
             if (kind, state) == (ConnectionKind::Messages, ConnectionState::Established) {
@@ -177,7 +182,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         let reply = Box::new(move |status| drop(sender.send(status)));
         let request = ShardInput::Status(vec![group], reply);
         if self
-            .0
+            .host
             .upgrade()
             .is_none_or(|inner| inner.push(group, request).is_err())
         {
@@ -195,7 +200,7 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
     }
 
     fn on_peer_down(&self, node: NodeId) {
-        if let Some(inner) = self.0.upgrade() {
+        if let Some(inner) = self.host.upgrade() {
             inner.broadcast(|| ShardInput::PeerDown(node));
         }
     }

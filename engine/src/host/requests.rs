@@ -130,7 +130,10 @@ impl<M: StateMachine> Host<M> {
             Room::Busy => return Err(Refusal::Busy.into()),
             Room::Full => return Err(ProposeError::DiskFull),
         }
-        let charge = inner.proposal_budget.take(command.len()).ok_or(Refusal::Busy)?;
+        let charge = inner
+            .proposal_budget
+            .take(command.len())
+            .ok_or(Refusal::Busy)?;
         let (sender, receiver) = oneshot::channel();
         let input = ShardInput::Propose(
             group,
@@ -207,7 +210,9 @@ impl<M: StateMachine> Inner<M> {
                 .push_bounded(input, Lane::Requests, weight, limit)
                 .map_err(|(_, is_closed)| is_closed)
         };
-        let pushed = self.shard_map.with_shard_of(group, self.mailboxes.len(), push);
+        let pushed = self
+            .shard_map
+            .with_shard_of(group, self.mailboxes.len(), push);
         pushed.map_err(|is_closed| {
             if is_closed {
                 stopped

@@ -18,31 +18,36 @@ pub(super) struct ShardMap {
 }
 
 impl ShardMap {
-    /// Returns a group's shard. `shards` is the number of shards.
-    pub fn get(&self, group: GroupId, shards: usize) -> usize {
-        let default_shard = group.0 as usize % shards;
+    /// Returns a group's shard.
+    pub fn get(&self, group: GroupId, shard_count: usize) -> usize {
+        let default_shard = group.0 as usize % shard_count;
         if self.move_count() == 0 {
             return default_shard;
         }
-        self.with_shard_of(group, shards, |shard| shard)
+        self.with_shard_of(group, shard_count, |shard| shard)
     }
 
     /// Calls `push`, which queues an input, with the group's shard. The group cannot move meanwhile, so its inputs stay in order.
-    pub fn with_shard_of<T>(&self, group: GroupId, shards: usize, push: impl FnOnce(usize) -> T) -> T {
+    pub fn with_shard_of<T>(
+        &self,
+        group: GroupId,
+        shard_count: usize,
+        push: impl FnOnce(usize) -> T,
+    ) -> T {
         let moved = self.moved.read();
         push(
             moved
                 .get(&group)
                 .copied()
-                .unwrap_or(group.0 as usize % shards),
+                .unwrap_or(group.0 as usize % shard_count),
         )
     }
 
     /// Assigns a group to `shard`. `transfer` moves the group while the map is locked.
-    pub fn set(&self, group: GroupId, shard: usize, shards: usize, transfer: impl FnOnce()) {
+    pub fn set(&self, group: GroupId, shard: usize, shard_count: usize, transfer: impl FnOnce()) {
         let mut moved = self.moved.write();
         transfer();
-        if group.0 as usize % shards == shard {
+        if group.0 as usize % shard_count == shard {
             moved.remove(&group);
         } else {
             moved.insert(group, shard);

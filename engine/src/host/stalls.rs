@@ -66,8 +66,8 @@ impl<M: StateMachine> Inner<M> {
         } else {
             stall.remaining_stall_time.saturating_sub(tick)
         };
-        let is_stalled =
-            !stall.remaining_stall_time.is_zero() || self.is_apply_stuck(&self.apply_stages[shard_id]);
+        let is_stalled = !stall.remaining_stall_time.is_zero()
+            || self.is_apply_stuck(&self.apply_stages[shard_id]);
         let was_stalled = std::mem::replace(&mut stall.is_counted, is_stalled);
         if is_stalled && !was_stalled {
             self.stalled_shards.fetch_add(1, Ordering::Relaxed);

@@ -58,7 +58,9 @@ impl<M: StateMachine> Inner<M> {
                 continue;
             }
             let commands = self.parts.machine.on_time(&self.leading);
-            for group_commands in commands.chunk_by(|one, next| one.0 == next.0) {
+            for group_commands in
+                commands.chunk_by(|(group, _), (next_group, _)| group == next_group)
+            {
                 unconfirmed.extend(self.request_read_index(group_commands, now));
             }
         }
@@ -70,7 +72,8 @@ impl<M: StateMachine> Inner<M> {
         commands: &[(GroupId, Bytes)],
         requested_at: Instant,
     ) -> Option<UnconfirmedCommands> {
-        let (group, (sender, read)) = (commands.first()?.0, oneshot::channel());
+        let &(group, _) = commands.first()?;
+        let (sender, read) = oneshot::channel();
         self.push_machine_request(group, ShardInput::Read(group, sender));
         Some(UnconfirmedCommands {
             group,

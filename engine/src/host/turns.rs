@@ -92,10 +92,10 @@ impl Drop for CallGuard<'_> {
 
 /// Whether these inputs are small enough for a borrower to process.
 fn is_small<P, R>(inputs: &[ShardInput<P, R>]) -> bool {
-    let message_work = |envelope: &Envelope| 1 + (envelope.message.payload_bytes() >> 10);
+    let message_work = |envelope: &Envelope| 1 + envelope.message.payload_bytes() / 1024;
     let work = inputs.iter().map(|input| match input {
         ShardInput::Messages(envelopes) => envelopes.iter().map(message_work).sum(),
-        ShardInput::Propose(_, command, _) => 1 + (command.len() >> 10),
+        ShardInput::Propose(_, command, _) => 1 + command.len() / 1024,
         ShardInput::Applied(applied_indexes) => applied_indexes.len(),
         ShardInput::Read(..) | ShardInput::Durable(_) => 1,
         // Any other input is left to the shard's thread.
@@ -157,7 +157,6 @@ impl<M: StateMachine> Inner<M> {
     fn on_tick(&self, shard_id: usize, running: &mut RunningShard<M>, stall: &mut StallState) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
-                // The variants of `TickTask` describe these requests.
                 TickTask::ShortenLog(group, kept) => running.shard.shorten_log(group, kept),
                 TickTask::Discard(group) => running.shard.discard(group),
                 TickTask::DiscardExported(group) => running.shard.discard_exported(group),
@@ -179,7 +178,9 @@ impl<M: StateMachine> Inner<M> {
         // `pulses` has a count of the frames received from each peer. An unchanged count tells the shard that a peer is silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
-        self.runners[shard_id].is_busy.store(false, Ordering::Relaxed);
+        self.runners[shard_id]
+            .is_busy
+            .store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
         // Mailbox maintenance: wake the thread for items that were queued without a wake-up, and free unused memory.
@@ -225,7 +226,9 @@ impl<M: StateMachine> Inner<M> {
     ) -> F::Output {
         let shard_id = self.shard_of(group);
         if self.runners[shard_id].calls.fetch_add(1, Ordering::Relaxed) >= BUSY_CALLS {
-            self.runners[shard_id].is_busy.store(true, Ordering::Relaxed);
+            self.runners[shard_id]
+                .is_busy
+                .store(true, Ordering::Relaxed);
         }
         let _call = CallGuard(&self.runners[shard_id].calls);
         self.push_and_run(shard_id, request).await

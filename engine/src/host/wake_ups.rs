@@ -28,12 +28,9 @@ impl WakeUps {
         let mut pending = self.0.lock();
         let mut kept = 0;
         for wake_up in refused {
-            if pending.len() < MAX_WAKE_UPS {
-                kept += usize::from(
-                    pending
-                        .insert((wake_up.group, wake_up.from), wake_up)
-                        .is_none(),
-                );
+            let key = (wake_up.group, wake_up.from);
+            if pending.len() < MAX_WAKE_UPS && pending.insert(key, wake_up).is_none() {
+                kept += 1;
             }
         }
         kept

@@ -35,11 +35,11 @@ impl<P, R> Shard<P, R> {
     /// Creates a group from a snapshot of another group. One write creates the group, starts its log after the snapshot, and
     /// stores its membership. A crash therefore leaves either all of these or none.
     pub(super) fn on_import(&mut self, group: GroupId, snapshot: Snapshot, reply: BootstrapReply) {
-        let exists_error = self
-            .membership_of(group)
-            .map(|_| BootstrapError::Exists(group));
-        let checked =
-            exists_error.map_or_else(|| self.check_bootstrap(group, &snapshot.membership), Err);
+        let checked = if self.membership_of(group).is_some() {
+            Err(BootstrapError::Exists(group))
+        } else {
+            self.check_bootstrap(group, &snapshot.membership)
+        };
         if let Err(error) = checked {
             self.turn
                 .respond(AdminResponse::Bootstrap(reply, Err(error)));

@@ -53,10 +53,11 @@ impl CacheBudget {
 
     /// Takes the next group from the eviction queue, if the budget is exceeded.
     fn next_to_evict(&mut self) -> Option<GroupId> {
-        let is_exceeded = self.bytes > self.limit;
-        is_exceeded
-            .then(|| self.eviction_queue.pop_front())
-            .flatten()
+        if self.bytes > self.limit {
+            self.eviction_queue.pop_front()
+        } else {
+            None
+        }
     }
 }
 
@@ -75,7 +76,9 @@ impl<P, R> Shard<P, R> {
                 replica.cache_usage.is_queued = false;
                 turn.cache_budget
                     .update_usage(group, &mut replica.cache_usage, new_bytes); // queues the group again if entries remain
-                failed_attempts += usize::from(new_bytes == old_bytes && old_bytes > 0); // an empty cache is no failure
+                if old_bytes > 0 && new_bytes == old_bytes {
+                    failed_attempts += 1;
+                }
             }
         }
     }

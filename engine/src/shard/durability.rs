@@ -63,12 +63,9 @@ impl<P, R> Replica<P, R> {
             .polled_write
             .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
         {
-            let at = in_flight.partition_point(|batch| batch.ticket < write.ticket);
-            in_flight
-                .get_mut(at)
-                .unwrap_or(newest)
-                .writes
-                .push((self.group, write.number));
+            let position = in_flight.partition_point(|batch| batch.ticket < write.ticket);
+            let batch = in_flight.get_mut(position).unwrap_or(newest);
+            batch.writes.push((self.group, write.number));
         }
     }
 }

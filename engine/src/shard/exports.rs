@@ -18,7 +18,6 @@ use super::Shard;
 use super::rejoining::RejoinPolicy;
 use super::replica::Replica;
 use super::turn::Turn;
-use crate::raft::effects::Input;
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::Membership;
 use crate::state_machine::Withdrawal;
@@ -81,10 +80,11 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let (log, supervision) = (self.raft.log(), &turn.supervision);
-        let has_state = !(self.is_witness || log.is_state_missing() || log.is_halted());
+        let has_state = !self.is_witness && !log.is_state_missing() && !log.is_halted();
         if !has_state || !supervision.exports_enabled() {
             self.resume_after_export(turn);
-        } else if log.applied() >= log.commit() && supervision.pending_exports.lock().insert(self.group)
+        } else if log.applied() >= log.commit()
+            && supervision.pending_exports.lock().insert(self.group)
         {
             tracing::warn!(group = %self.group, "the group has had too many leaders since this replica's last entry to show that it has that entry: the replica follows after its export");
             self.stop_serving(turn, Withdrawal::Kept);
@@ -106,15 +106,15 @@ impl<P, R> Replica<P, R> {
     /// false for any other replica.
     pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
-            let reported_membership = self.raft.rival_membership();
-            let Some(reported_membership) = reported_membership
-                .filter(|_| self.raft.is_in_conflict())
-                .cloned()
-            else {
+            let rival_membership = self
+                .raft
+                .rival_membership()
+                .filter(|_| self.raft.is_in_conflict());
+            let Some(reported_membership) = rival_membership.cloned() else {
                 return false;
             };
             self.raft.set_rejoins_as(None);
-            self.step(turn, Input::Wish(None)); // cancels any request to join or leave
+            self.set_desired_membership(turn, None); // cancels any request to join or leave
             self.stop_for_export(turn, reported_membership);
         }
         true

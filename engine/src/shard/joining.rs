@@ -14,7 +14,6 @@ use super::turn::Turn;
 use super::{AdminResponse, JoinReply, LeaveReply, Shard};
 use crate::description::{Description, Standing};
 use crate::error::{JoinError, LeaveError};
-use crate::raft::effects::Input;
 use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::lifecycle::Deletion;
 use crate::raft::membership::{Member, MemberRole, Membership};
@@ -26,7 +25,7 @@ use crate::types::{GroupId, NodeId};
 pub(super) struct Rejoin {
     /// The role and address to request.
     desired_member: Member,
-    /// Callers that wait for the join.
+    /// Callers that wait for the join, each with the role and address that it requested.
     join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for the node to leave after it has rejoined. This is `Some` for an uncounted replica, and `None` for a
     /// quarantined one.
@@ -122,7 +121,7 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
-            self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
+            self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
 
@@ -134,9 +133,9 @@ impl<P, R> Replica<P, R> {
         let should_delete = self.may_leave_unilaterally();
         // An automatic rejoin continues.
         let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
-        self.step(
+        self.set_desired_membership(
             turn,
-            Input::Wish(automatic_rejoin.or_else(|| self.desired_after_quarantine())),
+            automatic_rejoin.or_else(|| self.desired_after_quarantine()),
         );
         if should_delete {
             self.abandon_join(turn);
@@ -153,18 +152,19 @@ impl<P, R> Replica<P, R> {
     pub(super) fn respond_to_join_callers(
         &mut self,
         turn: &mut Turn<P, R>,
-        refused: Option<JoinRefusal>,
+        refusal: Option<JoinRefusal>,
     ) {
-        if let Some(reason) = refused {
-            let refused = self.transitions().join_callers.drain(..);
-            let refused = refused.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
-            turn.out.answers.extend(refused);
+        if let Some(reason) = refusal {
+            let callers = self.transitions().join_callers.drain(..);
+            let responses =
+                callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
+            turn.out.answers.extend(responses);
             if self.raft.rejoins_as().is_some() {
                 self.on_rejoin_refused(turn, reason);
             } else if self.transitions().leave_callers.is_empty() {
                 self.cancel_join_or_leave(turn);
             } else {
-                self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
+                self.set_desired_membership(turn, Some(DesiredMembership::Leave));
             }
             return;
         }
@@ -184,10 +184,10 @@ impl<P, R> Replica<P, R> {
             |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
         let conflicting = (transitions.join_callers)
             .extract_if(.., |(desired_member, _)| wants_other_role(desired_member));
-        let refusal = || Err(JoinRefusal::OtherRole.into());
+        let other_role_error = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
-            .extend(conflicting.map(|(_, reply)| AdminResponse::Join(reply, refusal())));
+            .extend(conflicting.map(|(_, reply)| AdminResponse::Join(reply, other_role_error())));
         let joined = (transitions.join_callers)
             .extract_if(.., |(desired_member, _)| raft.is_member_as(desired_member));
         let joined = joined.map(|(_, reply)| AdminResponse::Join(reply, Ok(())));
@@ -213,7 +213,11 @@ impl<P, R> Shard<P, R> {
         let peers = self.turn.peers_in(&membership);
         if !self.groups.contains_key(&group) {
             self.create_joining(group, membership, member.role, None);
-        } else if self.groups.get(&group).is_some_and(|r| r.raft.is_joining()) {
+        } else if self
+            .groups
+            .get(&group)
+            .is_some_and(|replica| replica.raft.is_joining())
+        {
             self.turn.out.peers.push((group, peers)); // the caller may have newer addresses
         }
         self.with_replica(group, |replica, turn| {
@@ -240,10 +244,18 @@ impl<P, R> Shard<P, R> {
         if self.is_being_removed(group) && self.membership_before_rejoin(group).is_none() {
             return Err(JoinError::Leaving(group));
         }
-        let existing = self.groups.get(&group).filter(|r| !r.raft.is_joining());
-        let existing =
-            existing.and_then(|r| r.raft.membership().members.get(&self.turn.config.node));
-        match existing.map(|member| member.role) {
+        let joined_replica = self
+            .groups
+            .get(&group)
+            .filter(|replica| !replica.raft.is_joining());
+        let current_member = joined_replica.and_then(|replica| {
+            replica
+                .raft
+                .membership()
+                .members
+                .get(&self.turn.config.node)
+        });
+        match current_member.map(|member| member.role) {
             Some(role) if role == own_member.role => {} // already a member in this role
             // The node is not a member yet. Free disk space is required only if the replica has yet to be created.
             None if self.turn.log.has_room() || self.groups.contains_key(&group) => {}

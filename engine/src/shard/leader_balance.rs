@@ -99,8 +99,9 @@ impl LeaderBalance {
     pub(super) fn record_request_if_below_limit(&mut self, group: GroupId) -> bool {
         let is_below_limit =
             self.led_count + self.transferred_away_count + self.requests.len() < self.limit();
-        self.requests
-            .extend(is_below_limit.then_some((group, self.round)));
+        if is_below_limit {
+            self.requests.insert(group, self.round);
+        }
         is_below_limit
     }
 
@@ -157,12 +158,14 @@ impl LeaderBalance {
         let counted_leaderships = self.led_count.saturating_sub(self.unrequested.len());
         let last = GroupId(self.last_offered_group);
         let later = self.leadable_groups.range((Excluded(last), Unbounded));
-        self.offers = (later.chain(self.leadable_groups.range(..=last)))
+        let round_robin = later.chain(self.leadable_groups.range(..=last));
+        let offer_count = counted_leaderships.saturating_sub(limit).min(max_offers);
+        self.offers = round_robin
             .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))
             // A group that prefers this node is offered only if such groups alone exceed the limit.
             .filter(|(_, leadable)| !leadable.is_preferred || self.preferred_count > limit)
             .map(|(group, _)| *group)
-            .take(counted_leaderships.saturating_sub(limit).min(max_offers))
+            .take(offer_count)
             .collect();
         self.last_offered_group = self.offers.last().unwrap_or(&last).0;
     }

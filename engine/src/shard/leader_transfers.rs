@@ -27,11 +27,19 @@ const MAX_REQUESTS_PER_TICK: usize = 32;
 /// The delay doubles after each unsuccessful request, up to this many times. The leader may have a reason to refuse.
 const MAX_DOUBLINGS: u32 = 8;
 
+/// A leadership request that will be sent later. Requests are ordered by their due tick.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ScheduledRequest {
+    due_tick: u64,
+    group: GroupId,
+    /// The number of earlier, unsuccessful requests.
+    attempts: u32,
+}
+
 /// The scheduled leadership requests of a shard.
 #[derive(Debug, Default)]
 pub(super) struct LeadershipRequests {
-    /// Each request is `(due tick, group, number of earlier attempts)`.
-    scheduled: BTreeSet<(u64, GroupId, u32)>,
+    scheduled: BTreeSet<ScheduledRequest>,
     /// Whether requests are suspended, because the node is unhealthy or is transferring its leaderships away.
     pub is_suspended: bool,
 }
@@ -39,9 +47,10 @@ pub(super) struct LeadershipRequests {
 impl<P, R> Replica<P, R> {
     /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
-        // A request that is already scheduled (its tick is not 0) keeps its delay. If this node should no longer ask for the
-        // leadership, the call only cancels that request.
-        if self.leadership_request_tick == 0 || !self.raft.should_request_leadership() {
+        // A request that is already scheduled keeps its delay. If this node should no longer ask for the leadership, the call only
+        // cancels that request.
+        let is_scheduled = self.leadership_request_tick != 0;
+        if !is_scheduled || !self.raft.should_request_leadership() {
             self.schedule_leadership_request(turn, 0);
         }
     }
@@ -91,9 +100,9 @@ impl<P, R> Replica<P, R> {
     /// Whether the replica accepts offers. It accepts none if balancing is disabled, in the first `lead_again_ticks` after the
     /// node's start, or if its node is set to campaign later than others (`election_priority` above 0).
     fn accepts_offers(&self, turn: &Turn<P, R>) -> bool {
-        let has_waited_since_start =
-            (1..=turn.ticks).contains(&turn.config.lead_again_ticks.into());
-        has_waited_since_start && turn.limits.election_priority == 0 && self.can_lead(turn)
+        let delay_ticks = u64::from(turn.config.lead_again_ticks);
+        let is_balancing_active = delay_ticks > 0 && turn.ticks >= delay_ticks;
+        is_balancing_active && turn.limits.election_priority == 0 && self.can_lead(turn)
     }
 
     /// Whether the node and the replica are healthy enough to lead. `Room::Free` means that the log accepts new entries.
@@ -109,11 +118,11 @@ impl<P, R> Replica<P, R> {
         self.leadership_request_tick = 0;
         if delay > 0 && self.raft.should_request_leadership() {
             self.leadership_request_tick = turn.ticks + delay;
-            turn.leadership_requests.scheduled.insert((
-                self.leadership_request_tick,
-                self.group,
+            turn.leadership_requests.scheduled.insert(ScheduledRequest {
+                due_tick: self.leadership_request_tick,
+                group: self.group,
                 attempts,
-            ));
+            });
         }
     }
 }
@@ -159,8 +168,13 @@ impl<P, R> Shard<P, R> {
                 .leadership_requests
                 .scheduled
                 .first()
-                .filter(|scheduled| scheduled.0 <= turn.ticks);
-            let Some(&(due_tick, group, attempts)) = scheduled else {
+                .filter(|request| request.due_tick <= turn.ticks);
+            let Some(&ScheduledRequest {
+                due_tick,
+                group,
+                attempts,
+            }) = scheduled
+            else {
                 return;
             };
             turn.leadership_requests.scheduled.pop_first();

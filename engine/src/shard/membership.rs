@@ -54,6 +54,13 @@ impl<P, R> Shard<P, R> {
     }
 }
 
+/// A caller that waits for a change whose log index is not known yet.
+pub(super) struct ProposedChange {
+    /// The tick in which the request arrived.
+    pub requested_at: u64,
+    pub reply: MembershipReply,
+}
+
 /// A caller that waits for a change whose log index is known.
 pub(super) struct AppendedChange {
     reply: MembershipReply,
@@ -91,9 +98,13 @@ impl<P, R> Replica<P, R> {
         reply: MembershipReply,
     ) {
         let request = turn.next_request_number();
-        self.transitions()
-            .proposed_changes
-            .insert(request, (turn.ticks, reply));
+        self.transitions().proposed_changes.insert(
+            request,
+            ProposedChange {
+                requested_at: turn.ticks,
+                reply,
+            },
+        );
         let change = Box::new(change);
         self.step(turn, Input::ProposeConfChange { request, change });
     }
@@ -202,7 +213,7 @@ impl<P, R> Replica<P, R> {
         self.refuse_changes(turn, last_index);
     }
 
-    /// Returns the replica's metadata as the log stores it, with the notes that a restart needs.
+    /// Returns the replica's metadata as the log stores it, including a pending rejoin or export, which a restart must resume.
     pub(super) fn encoded_description(&self) -> Bytes {
         let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
         if self.raft.membership_after_export().is_some() {
@@ -299,11 +310,11 @@ impl<P, R> Replica<P, R> {
         let appended = transitions.appended_changes.range(..=last_index);
         let indexes: Vec<Index> = appended
             .filter(|(_, change)| predicate(change))
-            .map(|(&at, _)| at)
+            .map(|(&index, _)| index)
             .collect();
         let indexes = indexes.iter();
         indexes
-            .filter_map(|at| transitions.appended_changes.remove(at))
+            .filter_map(|index| transitions.appended_changes.remove(index))
             .collect()
     }
 }

@@ -16,8 +16,8 @@
 
 use std::collections::BTreeSet;
 
-use super::ticks::TickState;
 use super::replica::Replica;
+use super::ticks::TickState;
 use super::turn::Turn;
 use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::ApplyState;
@@ -105,7 +105,7 @@ fn window(tick: u64) -> u32 {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether the replica is a healthy member without work that ties it to this shard. A resting replica, which is idle and has
+    /// Whether the replica is a healthy member without work that ties it to this shard. A quiesced replica, which is idle and has
     /// suspended its timers, does not move. It could miss the notification that its leader is down.
     fn may_move(&self) -> bool {
         self.has_applied_current_membership()
@@ -120,13 +120,8 @@ impl<P, R> Replica<P, R> {
         turn.out
             .apply
             .push(ApplyTask::Attach(self.group, apply_state));
-        for (index, term, waiter) in self
-            .transitions()
-            .detached_proposals
-            .take()
-            .into_iter()
-            .flatten()
-        {
+        let proposals = self.transitions().detached_proposals.take();
+        for (index, term, waiter) in proposals.unwrap_or_default() {
             let task = ApplyTask::Await(self.group, index, term, waiter);
             turn.out.apply.push(task);
         }
@@ -138,25 +133,27 @@ impl<P, R> Replica<P, R> {
     fn rebase_ticks(&mut self, source_tick: u64, destination_tick: u64) {
         let rebase =
             |tick: &mut u64| *tick = (*tick + destination_tick).saturating_sub(source_tick);
-        self.proposals
-            .iter_mut()
-            .for_each(|p| rebase(&mut p.requested_at));
-        self.transitions()
-            .proposed_changes
-            .values_mut()
-            .for_each(|(at, _)| rebase(at));
-        let appended = self.transitions().appended_changes.values_mut();
-        appended.for_each(|appended| rebase(&mut appended.requested_at));
+        for proposal in self.proposals.iter_mut() {
+            rebase(&mut proposal.requested_at);
+        }
+        for change in self.transitions().proposed_changes.values_mut() {
+            rebase(&mut change.requested_at);
+        }
+        for change in self.transitions().appended_changes.values_mut() {
+            rebase(&mut change.requested_at);
+        }
         for read_request in self.read_requests.iter_mut() {
             rebase(&mut read_request.requested_at);
-            read_request
-                .reads
-                .iter_mut()
-                .for_each(|(at, _)| rebase(at));
+            for read in &mut read_request.reads {
+                rebase(&mut read.requested_at);
+            }
         }
-        self.new_reads.iter_mut().for_each(|(at, _)| rebase(at));
-        let reads_awaiting_apply = self.reads_awaiting_apply.iter_mut();
-        reads_awaiting_apply.for_each(|(_, (at, _))| rebase(at));
+        for read in &mut self.new_reads {
+            rebase(&mut read.requested_at);
+        }
+        for (_, read) in &mut self.reads_awaiting_apply {
+            rebase(&mut read.requested_at);
+        }
         rebase(self.snapshots.paused_until_mut());
         rebase(&mut self.pacing_resumes_at);
         self.tick_state = TickState::after_move();
@@ -277,7 +274,7 @@ impl<P, R> Shard<P, R> {
         turn.fetches.remove_groups(|other| other == group);
         let running_transfers = std::mem::take(&mut turn.running_transfers).into_iter();
         let (running_transfers, others) =
-            running_transfers.partition(|snapshot| snapshot.group == group);
+            running_transfers.partition(|transfer| transfer.group == group);
         turn.running_transfers = others;
         let moved = Moved {
             replica,
@@ -370,13 +367,16 @@ impl<P, R> Shard<P, R> {
                 }
                 self.on_input(ShardInput::Unsent(appends));
             }
-            input => match input.group().filter(|&group| {
-                self.must_queue_or_forward(group)
-                    || (self.is_detached(group) && !is_raft_only(&input))
-            }) {
-                Some(group) => self.queue_or_forward(group, input),
-                None => self.on_input(input),
-            },
+            input => {
+                let is_diverted = |&group: &GroupId| {
+                    let needs_apply_state = self.is_detached(group) && !is_raft_only(&input);
+                    self.must_queue_or_forward(group) || needs_apply_state
+                };
+                match input.group().filter(is_diverted) {
+                    Some(group) => self.queue_or_forward(group, input),
+                    None => self.on_input(input),
+                }
+            }
         }
     }
 

@@ -36,9 +36,11 @@ pub(super) struct LogWriters {
 impl LogWriters {
     /// Records a batch, which has one write for each of its groups.
     pub fn on_batch(&self, writes: &[GroupWrite]) {
-        if let Some(write) = writes.first()
-            && (self.last_group.swap(write.group.0, Relaxed) != write.group.0 || writes.len() > 1)
-        {
+        let Some(write) = writes.first() else {
+            return;
+        };
+        let previous_group = self.last_group.swap(write.group.0, Relaxed);
+        if previous_group != write.group.0 || writes.len() > 1 {
             self.group_switches.fetch_add(1, Relaxed);
         }
     }
@@ -63,12 +65,19 @@ impl LogSharing {
     }
 }
 
+#[derive(Debug)]
+struct HeldProposal {
+    input: Input,
+    bytes: usize,
+    /// The value of [`HeldProposals::ticks`] when the proposal arrived.
+    arrival_tick: u64,
+}
+
 /// The proposals that a leader holds back.
 #[derive(Debug, Default)]
 pub(super) struct HeldProposals {
-    /// Each proposal with its size in bytes, and the value of `ticks` at its arrival.
-    inputs: VecDeque<(Input, usize, u64)>,
-    /// The total size of `inputs`.
+    queue: VecDeque<HeldProposal>,
+    /// The total size of the proposals in `queue`.
     pub bytes: usize,
     /// The bytes that were passed on to Raft since holding began.
     released_bytes: u64,
@@ -83,10 +92,11 @@ impl HeldProposals {
     fn is_too_slow(&self, limits: &Limits) -> bool {
         let max_ticks = u64::from(limits.election_ticks / 2);
         let min_bytes = self.ticks.saturating_mul(limits.append_bytes as u64);
-        self.inputs
-            .front()
-            .is_some_and(|(_, _, arrival_tick)| self.ticks - arrival_tick >= max_ticks)
-            || (self.ticks >= max_ticks && self.released_bytes < min_bytes)
+        let oldest = self.queue.front();
+        let has_waited_too_long =
+            oldest.is_some_and(|oldest| self.ticks - oldest.arrival_tick >= max_ticks);
+        let is_throughput_low = self.ticks >= max_ticks && self.released_bytes < min_bytes;
+        has_waited_too_long || is_throughput_low
     }
 }
 
@@ -94,9 +104,9 @@ impl<P, R> Replica<P, R> {
     /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight. A proposal counts
     /// in `uncommitted_bytes` until it is applied.
     fn must_hold_proposals(&self, turn: &Turn<P, R>) -> bool {
-        // Pacing is active after its last pause has ended, and for as long as the log counts as shared.
-        (self.pacing_resumes_at..turn.log_sharing.shared_until).contains(&turn.ticks)
-            && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
+        let is_paused = turn.ticks < self.pacing_resumes_at;
+        let is_log_shared = turn.ticks < turn.log_sharing.shared_until;
+        !is_paused && is_log_shared && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
     /// Passes a local or forwarded proposal to Raft, or holds it back.
@@ -105,9 +115,11 @@ impl<P, R> Replica<P, R> {
             return self.step(turn, input);
         }
         let held_proposals = self.held_proposals.get_or_insert_default();
-        held_proposals
-            .inputs
-            .push_back((input, bytes, held_proposals.ticks));
+        held_proposals.queue.push_back(HeldProposal {
+            input,
+            bytes,
+            arrival_tick: held_proposals.ticks,
+        });
         held_proposals.bytes += bytes;
         self.mark_dirty(turn); // the shard then visits this replica at the end of its current loop iteration
     }
@@ -124,17 +136,15 @@ impl<P, R> Replica<P, R> {
             self.pacing_resumes_at =
                 turn.ticks + PAUSE_ELECTION_TIMEOUTS * u64::from(limits.election_ticks);
         }
-        while let Some((input, bytes, arrival_tick)) = held_proposals.inputs.pop_front() {
+        while let Some(proposal) = held_proposals.queue.pop_front() {
             if self.must_hold_proposals(turn) {
-                held_proposals
-                    .inputs
-                    .push_front((input, bytes, arrival_tick));
+                held_proposals.queue.push_front(proposal);
                 self.held_proposals = Some(held_proposals);
                 return;
             }
-            held_proposals.bytes -= bytes;
-            held_proposals.released_bytes += bytes as u64;
-            self.step_core(turn, input);
+            held_proposals.bytes -= proposal.bytes;
+            held_proposals.released_bytes += proposal.bytes as u64;
+            self.step_core(turn, proposal.input);
         }
     }
 }

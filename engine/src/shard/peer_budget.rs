@@ -57,6 +57,7 @@ impl Backlog {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerBudget {
+    /// Each shard's backlogs, as it last reported them.
     backlogs_by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
     /// Each shard's groups whose snapshot waits for disk space.
     waiting_for_space: Mutex<BTreeMap<u32, Vec<GroupId>>>,
@@ -95,7 +96,12 @@ impl PeerBudget {
 
     /// The backlogs as the shards last reported them.
     pub fn backlogs(&self) -> BTreeMap<GroupId, Backlog> {
-        self.backlogs_by_shard.lock().values().flatten().copied().collect()
+        self.backlogs_by_shard
+            .lock()
+            .values()
+            .flatten()
+            .copied()
+            .collect()
     }
 
     /// Replaces a shard's list of groups whose snapshot waits for disk space.
@@ -113,10 +119,13 @@ impl PeerBudget {
     pub(super) fn groups_over_budget(&self, threshold_bytes: u64, log_space: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
-        let mut remaining_bytes = (threshold_bytes.saturating_mul(BUDGET_IN_SNAPSHOT_THRESHOLDS))
-            .saturating_add(state_sizes.max().unwrap_or(0))
-            .min(self.spare_bytes(log_space) / 2)
-            .max(MIN_BUDGET_BYTES.min(threshold_bytes / 4));
+        let largest_state_bytes = state_sizes.max().unwrap_or(0);
+        let desired_bytes = threshold_bytes
+            .saturating_mul(BUDGET_IN_SNAPSHOT_THRESHOLDS)
+            .saturating_add(largest_state_bytes);
+        let max_bytes = self.spare_bytes(log_space) / 2;
+        let min_bytes = MIN_BUDGET_BYTES.min(threshold_bytes / 4);
+        let mut remaining_bytes = desired_bytes.min(max_bytes).max(min_bytes);
         backlogs.sort_by_cached_key(|(_, backlog)| backlog.cost());
         let mut groups_over_budget = Vec::new();
         for (group, backlog) in backlogs {

@@ -16,11 +16,17 @@ use crate::types::NodeId;
 /// The minimum number of pings that a peer must miss, however short the election timeout is.
 const MIN_MISSED_PINGS: u32 = 3;
 
+/// The last change of a peer's count of received frames.
+#[derive(Debug)]
+struct Activity {
+    frames: u64,
+    tick: u64,
+}
+
 /// The recent activity of each connected peer, and the peers that are silent.
 #[derive(Debug, Default)]
 pub(super) struct SilenceDetector {
-    /// Each peer's count of received frames, and the tick in which it last changed.
-    last_activity: BTreeMap<NodeId, (u64, u64)>,
+    last_activity: BTreeMap<NodeId, Activity>,
     pub silent: Vec<NodeId>,
 }
 
@@ -38,12 +44,15 @@ impl<P, R> Shard<P, R> {
             last_activity,
             silent,
         } = &mut turn.silence;
-        // A peer whose counter has changed is dropped here, and inserted again below with the current tick.
-        last_activity.retain(|node, (counter, _)| pulses.get(node) == Some(counter));
+        // A peer whose count has changed is dropped here, and inserted again below with the current tick.
+        last_activity.retain(|node, activity| pulses.get(node) == Some(&activity.frames));
         silent.clear();
-        for (&node, &counter) in pulses {
-            let (_, last_change_tick) = last_activity.entry(node).or_insert((counter, turn.ticks));
-            if u128::from(turn.ticks - *last_change_tick) >= timeout_ticks {
+        for (&node, &frames) in pulses {
+            let activity = last_activity.entry(node).or_insert(Activity {
+                frames,
+                tick: turn.ticks,
+            });
+            if u128::from(turn.ticks - activity.tick) >= timeout_ticks {
                 silent.push(node);
             }
         }

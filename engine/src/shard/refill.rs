@@ -136,7 +136,7 @@ impl<P, R> Replica<P, R> {
         let newest = self
             .snapshots
             .newest()
-            .filter(|s| last_compacted <= s.index);
+            .filter(|snapshot| last_compacted <= snapshot.index);
         let empty = || Snapshot {
             index: Index::ZERO,
             term: Term::ZERO,

@@ -26,7 +26,7 @@ use crate::state_machine::Withdrawal;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// The policy for an uncounted replica.
+/// Whether an uncounted replica rejoins its group on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RejoinPolicy {
     /// The replica rejoins automatically.
@@ -75,10 +75,7 @@ impl<P, R> Replica<P, R> {
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
-        self.step(
-            turn,
-            Input::Wish(Some(DesiredMembership::Join(desired_member))),
-        );
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
     }
 
     /// Handles a peer's request to join.
@@ -105,10 +102,7 @@ impl<P, R> Replica<P, R> {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
         }
-        self.step(
-            turn,
-            Input::Wish(Some(DesiredMembership::Join(desired_member))),
-        );
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
     }
 
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
@@ -164,7 +158,7 @@ impl<P, R> Replica<P, R> {
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
         if !self.transitions().leave_callers.is_empty() {
-            self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
+            self.set_desired_membership(turn, Some(DesiredMembership::Leave));
             turn.out.wants_turn = true;
         }
     }

@@ -48,15 +48,26 @@ pub(super) struct PendingRemoval {
     pub has_deletion_failed: bool,
 }
 
+/// A rejoin that waits for the deletion of orphan snapshots.
+struct DelayedRejoin {
+    rejoin: Rejoin,
+    /// The last membership that the old replica received.
+    membership: Membership,
+}
+
 /// The pending deletions of a group's orphan snapshots. An orphan is a snapshot that arrived while the group had no replica here.
 #[derive(Default)]
 pub(super) struct OrphanSnapshots {
     count: u32,
-    /// The rejoin that waits for these deletions, and the last membership that the old replica received.
-    rejoin: Option<(Rejoin, Membership)>,
+    delayed_rejoin: Option<DelayedRejoin>,
 }
 
 impl PendingRemoval {
+    fn membership(&self) -> &Membership {
+        let (_, membership) = &self.retained;
+        membership
+    }
+
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
     fn needs_record(&self) -> bool {
         let (hard_state, membership) = &self.retained;
@@ -121,8 +132,15 @@ impl<P, R> Shard<P, R> {
     pub(super) fn membership_before_rejoin(&self, group: GroupId) -> Option<&Membership> {
         match self.removing.get(&group) {
             Some(removing) if removing.has_deletion_failed => None,
-            Some(removing) => removing.rejoin.as_ref().map(|_| &removing.retained.1),
-            None => Some(&self.orphan_snapshots.get(&group)?.rejoin.as_ref()?.1),
+            Some(removing) => removing.rejoin.as_ref().map(|_| removing.membership()),
+            None => Some(
+                &self
+                    .orphan_snapshots
+                    .get(&group)?
+                    .delayed_rejoin
+                    .as_ref()?
+                    .membership,
+            ),
         }
     }
 
@@ -133,7 +151,14 @@ impl<P, R> Shard<P, R> {
                 .rejoin
                 .as_mut()
                 .filter(|_| !removing.has_deletion_failed),
-            None => Some(&mut self.orphan_snapshots.get_mut(&group)?.rejoin.as_mut()?.0),
+            None => Some(
+                &mut self
+                    .orphan_snapshots
+                    .get_mut(&group)?
+                    .delayed_rejoin
+                    .as_mut()?
+                    .rejoin,
+            ),
         }
     }
 
@@ -156,7 +181,8 @@ impl<P, R> Shard<P, R> {
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
         // A replica that will rejoin after its export does not count, so that a `Join` call for it is accepted.
-        let rejoins = (self.groups.get(&group)).is_some_and(|it| it.raft.rejoins_as().is_some());
+        let rejoins =
+            (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
         phase == Some(Phase::Deleting)
             || (phase == Some(Phase::Exporting) && !rejoins)
@@ -171,8 +197,8 @@ impl<P, R> Shard<P, R> {
         if is_deleting {
             return Some(Phase::Deleting);
         }
-        let left_groups = || self.left_groups.contains_key(&group).then_some(Phase::Left);
-        self.groups.get(&group).map(Replica::phase).or_else(left_groups)
+        let left = || self.left_groups.contains_key(&group).then_some(Phase::Left);
+        self.groups.get(&group).map(Replica::phase).or_else(left)
     }
 
     /// Deletes a snapshot that arrived for a group without a replica here.
@@ -196,10 +222,8 @@ impl<P, R> Shard<P, R> {
             return;
         }
         let orphan_snapshots = self.orphan_snapshots.remove(&group);
-        if let Some((rejoin, reported_membership)) =
-            orphan_snapshots.and_then(|orphan_snapshots| orphan_snapshots.rejoin)
-        {
-            self.rejoin(group, rejoin, reported_membership);
+        if let Some(delayed) = orphan_snapshots.and_then(|orphans| orphans.delayed_rejoin) {
+            self.rejoin(group, delayed.rejoin, delayed.membership);
         }
     }
 
@@ -263,7 +287,7 @@ impl<P, R> Shard<P, R> {
         let description = Description {
             standing: Standing::Left,
             is_witness: false,
-            membership: removing.retained.1.clone(),
+            membership: removing.membership().clone(),
         };
         let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removals.push(GroupWrite {
@@ -339,18 +363,21 @@ impl<P, R> Shard<P, R> {
         let Some(removing) = self.removing.remove(&group) else {
             return;
         };
-        let (_, reported_membership) = &removing.retained;
-        let reported_membership = reported_membership.clone();
+        let reported_membership = removing.membership().clone();
         if removing.needs_record() {
             let (hard_state, membership) = removing.retained;
-            self.left_groups.insert(group, (hard_state, membership.into()));
+            self.left_groups
+                .insert(group, (hard_state, membership.into()));
         }
         let leave_callers = removing.leave_callers.into_iter();
         let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));
         self.turn.out.answers.extend(responses);
         match (removing.rejoin, self.orphan_snapshots.get_mut(&group)) {
             (Some(rejoin), Some(orphan_snapshots)) => {
-                orphan_snapshots.rejoin = Some((rejoin, reported_membership));
+                orphan_snapshots.delayed_rejoin = Some(DelayedRejoin {
+                    rejoin,
+                    membership: reported_membership,
+                });
             }
             (Some(rejoin), None) => self.rejoin(group, rejoin, reported_membership),
             (None, _) => {} // no rejoin follows
@@ -393,13 +420,16 @@ impl<P, R> Shard<P, R> {
             let fenced = leave_callers.map(|reply| AdminResponse::Leave(reply, fenced()));
             self.turn.out.answers.extend(fenced);
         }
-        let removing = self.removing.values_mut();
-        let removing = removing.filter_map(|removing| removing.rejoin.take());
-        let orphan_snapshots = self.orphan_snapshots.values_mut();
-        let orphan_snapshots =
-            orphan_snapshots.filter_map(|orphan_snapshots| Some(orphan_snapshots.rejoin.take()?.0));
-        let fenced = removing
-            .chain(orphan_snapshots)
+        let rejoins = self
+            .removing
+            .values_mut()
+            .filter_map(|removing| removing.rejoin.take());
+        let delayed_rejoins = self
+            .orphan_snapshots
+            .values_mut()
+            .filter_map(|orphans| orphans.delayed_rejoin.take());
+        let fenced = rejoins
+            .chain(delayed_rejoins.map(|delayed| delayed.rejoin))
             .flat_map(|rejoin| rejoin.into_failures(error));
         self.turn.out.answers.extend(fenced);
     }

@@ -9,7 +9,6 @@
 //! phases of a replica, from joining to removal.
 
 use super::cache_budget::CacheUsage;
-use super::ticks::TickState;
 use super::durability::PolledWrite;
 use super::membership::AppendedChange;
 use super::moving::RecentLoad;
@@ -18,6 +17,7 @@ use super::requests::{Proposal, ReadRequest, WaitingRead};
 use super::reservation::SnapshotReservation;
 use super::retention::Retention;
 use super::snapshots::{ReplicaSource, Snapshots};
+use super::ticks::TickState;
 use super::transitions::Transitions;
 use super::turn::Turn;
 use super::{AdminResponse, BatchInFlight, MergedWrites};
@@ -25,6 +25,7 @@ use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
 use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
+use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::DataMembers;
 use crate::raft::read_index::overlap::Overlap;
@@ -154,6 +155,15 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn);
     }
 
+    /// Tells the core to ask its leader for this node to join or leave the group. `None` cancels the pending request.
+    pub(super) fn set_desired_membership(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        desired: Option<DesiredMembership>,
+    ) {
+        self.step(turn, Input::Wish(desired));
+    }
+
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
         self.pass_skipped_ticks(turn.ticks);
@@ -263,7 +273,8 @@ impl<P, R> Replica<P, R> {
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, 0);
         self.cache_usage = CacheUsage::default();
-        (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, false); // no bytes, and not waiting
+        let waits_for_budget = false;
+        (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, waits_for_budget);
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
 
@@ -280,14 +291,13 @@ impl<P, R> Replica<P, R> {
         let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
-        let changes = std::mem::take(&mut transitions.proposed_changes).into_values();
+        let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
         // A change that has not been appended yet has no term.
-        let changes = changes
-            .map(|(requested_at, reply)| AppendedChange::new(reply, requested_at, Term::ZERO));
-        let changes =
-            changes.chain(std::mem::take(&mut transitions.appended_changes).into_values());
+        let proposed = proposed
+            .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
+        let appended = std::mem::take(&mut transitions.appended_changes).into_values();
         out.answers
-            .extend(changes.map(AppendedChange::into_response));
+            .extend(proposed.chain(appended).map(AppendedChange::into_response));
     }
 
     /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
@@ -312,11 +322,8 @@ impl<P, R> Replica<P, R> {
 
     /// Takes the core's effects, and updates the replica's share of the shard's memory budgets.
     fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
-        let uncommitted = self.raft.uncommitted_bytes()
-            + self
-                .held_proposals
-                .as_ref()
-                .map_or(0, |held_proposals| held_proposals.bytes);
+        let held_bytes = self.held_proposals.as_ref().map_or(0, |held| held.bytes);
+        let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
         let is_moving = self.has_transition(|transitions| transitions.detached_proposals.is_some());

@@ -28,7 +28,10 @@ impl<P, R> Default for Replicas<P, R> {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "called as a map is")]
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "the methods have the signatures of a map"
+)]
 impl<P, R> Replicas<P, R> {
     fn count_lookup(&self) {
         self.lookups.set(self.lookups.get() + 1);

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::membership::AppendedChange;
+use super::membership::{AppendedChange, ProposedChange};
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
@@ -24,8 +24,12 @@ use crate::types::{GroupId, Index, Moment, NodeId};
 /// etcd also retries after half a second.
 const READ_RETRY_TICKS: u64 = 5;
 
-/// A client's read, with the tick in which it arrived.
-pub(super) type WaitingRead<R> = (u64, R);
+/// A client's read that has not been served yet.
+pub(super) struct WaitingRead<R> {
+    /// The tick in which the read arrived.
+    pub requested_at: u64,
+    waiter: R,
+}
 
 /// A client's proposal whose log index is not known yet.
 pub(super) struct Proposal<P> {
@@ -49,13 +53,11 @@ impl<P, R> Replica<P, R> {
     /// Whether a read index request to a remote leader is due for a retry. Returns false while no leader is known, because the
     /// requests are retried as soon as one is.
     pub(super) fn has_overdue_read(&self, tick: u64) -> bool {
-        let read_request = self.read_requests.front();
-        read_request
-            .is_some_and(|read_request| tick >= read_request.requested_at + READ_RETRY_TICKS)
-            && self
-                .raft
-                .leader()
-                .is_some_and(|leader| leader != self.raft.node())
+        let oldest = self.read_requests.front();
+        let is_overdue =
+            oldest.is_some_and(|oldest| tick >= oldest.requested_at + READ_RETRY_TICKS);
+        let is_remote = |leader| leader != self.raft.node();
+        is_overdue && self.raft.leader().is_some_and(is_remote)
     }
 
     /// Requeues the reads of all open read index requests, so that they share one new request. Retrying a read is always safe.
@@ -70,16 +72,16 @@ impl<P, R> Replica<P, R> {
     pub(super) fn take_waiting_reads(&mut self) -> impl Iterator<Item = R> + use<P, R> {
         self.retry_reads();
         let reads_awaiting_apply = std::mem::take(&mut self.reads_awaiting_apply).into_iter();
-        let reads_awaiting_apply = reads_awaiting_apply.map(|(_, reader)| reader);
+        let reads_awaiting_apply = reads_awaiting_apply.map(|(_, read)| read);
         let reads = std::mem::take(&mut self.new_reads)
             .into_iter()
             .chain(reads_awaiting_apply);
-        reads.map(|(_, reader)| reader)
+        reads.map(|read| read.waiter)
     }
 
     /// Takes the waiting reads that arrived no later than `tick`.
     fn take_reads_arrived_by(&mut self, tick: u64) -> Vec<R> {
-        let is_old = |reader: &mut WaitingRead<R>| reader.0 <= tick;
+        let is_old = |read: &mut WaitingRead<R>| read.requested_at <= tick;
         let read_requests = self.read_requests.iter_mut();
         let mut old: Vec<WaitingRead<R>> = read_requests
             .flat_map(|read_request| read_request.reads.extract_if(.., is_old))
@@ -87,35 +89,39 @@ impl<P, R> Replica<P, R> {
         while self
             .read_requests
             .front()
-            .is_some_and(|it| it.reads.is_empty())
+            .is_some_and(|read_request| read_request.reads.is_empty())
         {
             self.read_requests.pop_front();
         }
         let reads_awaiting_apply = self
             .reads_awaiting_apply
-            .extract_if(.., |(_, reader)| is_old(reader));
-        old.extend(reads_awaiting_apply.map(|(_, reader)| reader));
+            .extract_if(.., |(_, read)| is_old(read));
+        old.extend(reads_awaiting_apply.map(|(_, read)| read));
         old.extend(self.new_reads.extract_if(.., is_old));
-        old.into_iter().map(|(_, reader)| reader).collect()
+        old.into_iter().map(|read| read.waiter).collect()
     }
 
     /// Fails the proposals that arrived no later than `tick`, with an unknown outcome. They may still commit.
     pub(super) fn fail_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
-        let count = self.proposals.partition_point(|p| p.requested_at <= tick);
+        let count = self
+            .proposals
+            .partition_point(|proposal| proposal.requested_at <= tick);
         let old = std::iter::from_fn(|| self.proposals.pop_front()).take(count);
         turn.out
             .refused
-            .extend(old.map(|p| (p.waiter, ProposeError::Unknown)));
+            .extend(old.map(|proposal| (proposal.waiter, ProposeError::Unknown)));
     }
 
     fn take_proposal(&mut self, request: u64) -> Option<P> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
         } else {
-            let position = self.proposals.partition_point(|p| p.request < request);
+            let position = self
+                .proposals
+                .partition_point(|proposal| proposal.request < request);
             self.proposals
                 .get(position)
-                .filter(|p| p.request == request)?;
+                .filter(|proposal| proposal.request == request)?;
             self.proposals.remove(position)
         };
         proposal.map(|proposal| proposal.waiter)
@@ -124,13 +130,12 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
-        // `transitions` exists only during a membership change, a repair or a move. Each change is `(arrival tick, callback)`.
         while let Some(transitions) = &mut self.transitions
-            && let Some(entry) =
-                (transitions.proposed_changes.first_entry()).filter(|e| e.get().0 <= cutoff_tick)
+            && let Some(entry) = (transitions.proposed_changes.first_entry())
+                .filter(|entry| entry.get().requested_at <= cutoff_tick)
         {
             let unknown = Err(ChangeMembershipError::Unknown);
-            turn.respond(AdminResponse::Membership(entry.remove().1, unknown));
+            turn.respond(AdminResponse::Membership(entry.remove().reply, unknown));
         }
         let appended = self.take_changes(Index(u64::MAX), |appended| {
             appended.requested_at <= cutoff_tick
@@ -183,19 +188,23 @@ impl<P, R> Replica<P, R> {
         if self.raft.role() == RoleName::Leader && turn.is_over_uncommitted_budget {
             return Some(ProposeError::Refused(Refusal::Busy));
         }
-        let lacks_state = self.refuses_clients();
-        lacks_state.then_some(ProposeError::Stateless(self.group))
+        self.lacks_usable_state()
+            .then_some(ProposeError::Stateless(self.group))
     }
 
     /// Whether the state has failed, or is missing and no other member can send it.
-    fn refuses_clients(&self) -> bool {
+    fn lacks_usable_state(&self) -> bool {
         let is_state_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
         self.failure().is_some() || (is_state_missing && !self.has_other_data_voter())
     }
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
     /// have the same limits. Returns whether the message was refused.
-    pub(super) fn maybe_refuse_forwarded(&mut self, turn: &mut Turn<P, R>, envelope: &Envelope) -> bool {
+    pub(super) fn maybe_refuse_forwarded(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        envelope: &Envelope,
+    ) -> bool {
         let Message::Propose {
             first_request,
             payloads,
@@ -221,9 +230,12 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
         let error = match self.data_members_if_witness() {
             Some(members) => ReadError::Witness(members),
-            None if self.refuses_clients() => ReadError::Stateless(self.group),
+            None if self.lacks_usable_state() => ReadError::Stateless(self.group),
             None => {
-                self.new_reads.push((turn.ticks, waiter));
+                self.new_reads.push(WaitingRead {
+                    requested_at: turn.ticks,
+                    waiter,
+                });
                 self.mark_dirty(turn);
                 return;
             }
@@ -235,12 +247,14 @@ impl<P, R> Replica<P, R> {
     pub(super) fn refuse_reads_as_witness(&mut self, turn: &mut Turn<P, R>) {
         if let Some(members) = self.data_members_if_witness() {
             let refusal = |reader| (reader, Err(ReadError::Witness(members.clone())));
-            turn.out.reads.extend(self.take_waiting_reads().map(refusal));
+            turn.out
+                .reads
+                .extend(self.take_waiting_reads().map(refusal));
         }
     }
 
-    /// Starts one read index request for all new reads. On a fast link, they first wait for the open request to complete.
-    /// `overlap` makes that decision from the measured round trips.
+    /// Starts one read index request for all new reads. If the measured round trips are short, the reads first wait for the open
+    /// request to complete.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.new_reads.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;
@@ -263,7 +277,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let served = (self.reads_awaiting_apply).extract_if(.., |(index, _)| *index <= applied);
-        let served = served.map(|(index, (_, waiter))| (waiter, Ok(index)));
+        let served = served.map(|(index, read)| (read.waiter, Ok(index)));
         turn.out.reads.extend(served);
     }
 
@@ -286,8 +300,10 @@ impl<P, R> Replica<P, R> {
                     // The worker that applies the entry responds to the client.
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
-                } else if let Some((requested_at, reply)) =
-                    self.transitions().proposed_changes.remove(&request)
+                } else if let Some(ProposedChange {
+                    requested_at,
+                    reply,
+                }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
                     let completed = self.record_appended_change(index, appended);
@@ -299,7 +315,7 @@ impl<P, R> Replica<P, R> {
             ProposalOutcome::Refused { request, reason } => {
                 if let Some(waiter) = self.take_proposal(request) {
                     turn.out.refused.push((waiter, ProposeError::from(reason)));
-                } else if let Some((_, reply)) =
+                } else if let Some(ProposedChange { reply, .. }) =
                     self.transitions().proposed_changes.remove(&request)
                 {
                     let refused = Err(ChangeMembershipError::NotAccepted(reason));
@@ -319,11 +335,9 @@ impl<P, R> Replica<P, R> {
         let position = self
             .read_requests
             .iter()
-            .position(|it| it.request == request);
+            .position(|read_request| read_request.request == request);
         let Some(ReadRequest {
-            reads,
-            started_at,
-            ..
+            reads, started_at, ..
         }) = position.and_then(|position| self.read_requests.remove(position))
         else {
             return; // the request was retried under a new number
@@ -341,7 +355,7 @@ impl<P, R> Replica<P, R> {
         for reader in reads {
             match index {
                 Ok(index) if must_wait => self.reads_awaiting_apply.push((*index, reader)),
-                result => turn.out.reads.push((reader.1, result.clone())),
+                result => turn.out.reads.push((reader.waiter, result.clone())),
             }
         }
     }
@@ -351,10 +365,8 @@ impl<P, R> Shard<P, R> {
     /// Fails the requests that have timed out. A request whose response was lost would otherwise wait and use memory forever.
     pub(super) fn expire_requests(&mut self) {
         let Self { groups, turn, .. } = self;
-        // `forward_ticks` is the request timeout.
-        let cutoff_tick = turn
-            .ticks
-            .saturating_sub(u64::from(turn.config.forward_ticks));
+        let timeout_ticks = u64::from(turn.config.forward_ticks);
+        let cutoff_tick = turn.ticks.saturating_sub(timeout_ticks);
         for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.expire_requests(turn, cutoff_tick);

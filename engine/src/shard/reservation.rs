@@ -1,13 +1,14 @@
-//! The transfer slot and the disk space that a replica reserves before it writes a snapshot file.
+//! Reserves what a replica needs before it writes a snapshot file, so that many groups cannot fill the disk with such files.
 //!
-//! Each peer has a limited number of **slots**, which bounds the snapshot files that wait to be sent to it. Disk space is reserved
-//! in the node's [space account](crate::space), which tracks the free space.
+//! A leader writes a snapshot file when a peer needs entries that are already compacted. After an outage, a peer may need one from
+//! thousands of groups at once. Before `snapshots.rs` starts to write such a file, the replica therefore reserves:
 //!
-//! ```text
-//! a peer needs a file ─▶ reserve a slot for that peer ─▶ reserve disk space ─▶ write ─▶ send ─▶ release the slot
-//! ```
-//! A replica whose reservation fails retries at its next input, or at the next **sweep**. That is a periodic check of
-//! the replicas that hold files or reservations ([`super::retention`]).
+//! 1. A **transfer slot**, which is a permit for one file to wait for that peer. Each peer has only a few slots. The slot is released
+//!    when the peer has received the file.
+//! 2. **Disk space** for the file, from the node's [account of free space](crate::space).
+//!
+//! If either is unavailable, the replica tries again at its next input. The **sweep**, a clean-up that runs about once a second
+//! ([`super::retention`]), also retries refused requests for disk space, and releases unused slots.
 
 use std::sync::Arc;
 
@@ -17,19 +18,19 @@ use crate::raft::progress::{Progress, ProgressState};
 use crate::space::{Claim, Purpose, Slot};
 use crate::types::NodeId;
 
-/// The number of sweeps for which a file keeps its slot while the peer refuses it. Without this limit, a few groups that the
-/// peer cannot accept would block all other groups.
-const MAX_STALLED_SWEEPS: u32 = 10;
+/// A transfer is **stalled** if it has not been running at this many sweeps, usually because the peer refuses the file. It then
+/// loses its slot. Otherwise a few groups that the peer cannot accept would block the transfers of all other groups.
+const MAX_SWEEPS_WITHOUT_TRANSFER: u32 = 10;
 
-/// The reservations of one replica.
+/// The transfer slot and the disk space that one replica holds for its snapshot file.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReservation {
     transfer_slot: Option<Box<Slot>>,
-    /// The reserved disk space, shared with the file's writer.
+    /// The reserved disk space. The file's writer takes its own reference, so the claim lasts as long as the file.
     disk_space: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
-    stalled_sweeps: u32,
-    /// Whether the space account refused the last request for disk space.
+    sweeps_without_transfer: u32,
+    /// Whether the last request for disk space was refused.
     pub lacks_space: bool,
 }
 
@@ -40,10 +41,10 @@ impl SnapshotReservation {
     }
 
     pub fn is_stalled(&self) -> bool {
-        self.stalled_sweeps >= MAX_STALLED_SWEEPS
+        self.sweeps_without_transfer >= MAX_SWEEPS_WITHOUT_TRANSFER
     }
 
-    /// Releases the reserved disk space after the file was written or abandoned.
+    /// Drops the replica's reference to the disk space, after the file was written or abandoned.
     pub fn on_save_ended(&mut self) {
         self.disk_space = None;
     }
@@ -51,36 +52,45 @@ impl SnapshotReservation {
     /// Releases the slot after the peer has received the file.
     pub fn on_transfer_completed(&mut self) {
         self.transfer_slot = None;
-        self.stalled_sweeps = 0;
+        self.sweeps_without_transfer = 0;
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// Returns the peers that need a snapshot or are receiving one, including unresponsive peers.
     fn peers_needing_snapshot(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
+        // The log can continue only from a snapshot at this index or later.
         let min_snapshot_index = self.raft.log().state_floor();
         let peers = self.raft.progress();
         peers.filter(move |(_, peer)| peer.awaits_snapshot(min_snapshot_index))
+    }
+
+    fn is_transfer_running(&self) -> bool {
+        self.peers_needing_snapshot()
+            .any(|(_, peer)| is_receiving_snapshot(peer))
+    }
+
+    /// Returns a peer that waits for its transfer to start. A peer that has responded recently is preferred.
+    fn next_snapshot_receiver(&self) -> Option<NodeId> {
+        self.peers_needing_snapshot()
+            .filter(|(_, peer)| !is_receiving_snapshot(peer))
+            .max_by_key(|(_, peer)| peer.recent_active)
+            .map(|(id, _)| id)
     }
 
     /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
     pub(super) fn reserve_for_transfer(&mut self, turn: &Turn<P, R>) -> bool {
         self.reservation.transfer_slot = None;
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
-        // Prefer a peer that has responded recently.
-        let waiting = self
-            .peers_needing_snapshot()
-            .filter(|(_, peer)| !is_receiving_snapshot(peer));
-        let receiver = waiting.max_by_key(|(_, peer)| peer.recent_active);
-        // A file that replaces unreadable log entries is written before any peer waits for it. Its slot is under this node's id.
-        let receiver = receiver.map_or(self.raft.node(), |(id, _)| id);
+        // No peer waits yet if the file is written to replace unreadable log entries. The slot is then taken under this node's id.
+        let receiver = self.next_snapshot_receiver().unwrap_or(self.raft.node());
         let Some(transfer_slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
         };
         let is_reserved = self.reserve_disk_space(turn, Purpose::Transfer);
         if is_reserved {
             self.reservation.transfer_slot = Some(Box::new(transfer_slot));
-            self.reservation.stalled_sweeps = 0;
+            self.reservation.sweeps_without_transfer = 0;
         }
         is_reserved
     }
@@ -88,40 +98,35 @@ impl<P, R> Replica<P, R> {
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
-        // `book` reserves the space, and returns a `Claim` that represents the reservation.
-        let result = turn.peer_budget.account.book(self.group, purpose, bytes);
-        self.reservation.lacks_space = result.is_err();
-        self.reservation.disk_space = result.ok();
+        let claim = turn.peer_budget.account.book(self.group, purpose, bytes);
+        self.reservation.lacks_space = claim.is_err();
+        self.reservation.disk_space = claim.ok();
         !self.reservation.lacks_space
     }
 
     /// Releases a slot that no transfer uses, and retries a refused request for disk space.
     pub(super) fn sweep_reservation(&mut self, turn: &mut Turn<P, R>) {
         if self.snapshots.running_tasks() > 0 {
-            return;
+            return; // a snapshot is being written or restored
         }
         let is_snapshot_needed = self.peers_needing_snapshot().next().is_some();
-        let is_transfer_running = self
-            .peers_needing_snapshot()
-            .any(|(_, peer)| is_receiving_snapshot(peer));
+        let is_transfer_running = self.is_transfer_running();
         let reservation = &mut self.reservation;
-        reservation.stalled_sweeps = reservation
-            .stalled_sweeps
-            .saturating_add(u32::from(is_snapshot_needed && !is_transfer_running));
+        if is_snapshot_needed && !is_transfer_running {
+            reservation.sweeps_without_transfer =
+                reservation.sweeps_without_transfer.saturating_add(1);
+        }
         if !is_snapshot_needed || reservation.is_stalled() {
             reservation.transfer_slot = None;
         }
         if std::mem::take(&mut reservation.lacks_space) {
-            self.maybe_save(turn);
+            self.maybe_save(turn); // requests the space again, if a snapshot is still due
         }
     }
 
-    /// Whether the peer has refused the file for a long time, and no transfer is running.
+    /// Whether the transfer has stalled, and has not started since.
     pub(super) fn has_stalled_transfer(&self) -> bool {
-        self.reservation.is_stalled()
-            && !self
-                .peers_needing_snapshot()
-                .any(|(_, peer)| is_receiving_snapshot(peer))
+        self.reservation.is_stalled() && !self.is_transfer_running()
     }
 
     /// Whether a peer that has responded within this many election timeouts needs a snapshot.

@@ -26,6 +26,8 @@ const SWEEP_PERIOD: Duration = Duration::from_secs(1);
 const FILE_GRACE: Duration = Duration::from_secs(15);
 /// Replaces [`FILE_GRACE`] while disk space is low.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
+/// A peer counts as dead after this many election timeouts of silence.
+pub(super) const LIVE_PEER_ELECTION_TIMEOUTS: u32 = 1;
 /// A peer that was sent a snapshot counts as dead after this many election timeouts of silence. A transfer delays its responses.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
@@ -113,7 +115,7 @@ impl<P, R> Replica<P, R> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
         } else {
-            1
+            LIVE_PEER_ELECTION_TIMEOUTS
         };
         // The log can continue only from a snapshot at this index or later.
         let min_snapshot_index = self.raft.log().state_floor();
@@ -190,11 +192,13 @@ impl<P, R> Replica<P, R> {
     /// 3. Damage to this replica's state can no longer be repaired.
     fn other_voter_has_state(&self, index: Index) -> bool {
         let raft = &self.raft;
-        // On a follower, the leader has the state. A leader looks for a voter with data that has reached `index` (a lag of 0).
-        let mut peers = raft.progress();
-        raft.leader().is_some_and(|leader| leader != raft.node())
-            || peers
-                .any(|(id, peer)| raft.configuration().may_lead(id) && peer.is_within_lag(index, 0))
+        let has_remote_leader = raft.leader().is_some_and(|leader| leader != raft.node());
+        let max_lag = 0;
+        // On a follower, the leader has the state. A leader looks for a voter with data that has reached `index`.
+        has_remote_leader
+            || raft.progress().any(|(id, peer)| {
+                raft.configuration().may_lead(id) && peer.is_within_lag(index, max_lag)
+            })
     }
 
     /// Compacts the backlog as far as the peers allow, and deletes the snapshot files that have expired.
@@ -205,9 +209,9 @@ impl<P, R> Replica<P, R> {
         self.sweep_reservation(turn);
         // A file that its peer keeps refusing does not count as in use while another snapshot waits for disk space.
         let must_free_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
-        // The argument of `live_peer_needs_snapshot` is the number of election timeouts within which the peer must have responded.
-        let is_file_in_use =
-            (self.live_peer_needs_snapshot(1) && !must_free_space) || self.awaits_state();
+        let is_file_in_use = (self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS)
+            && !must_free_space)
+            || self.awaits_state();
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
@@ -224,22 +228,22 @@ impl<P, R> Replica<P, R> {
 
     /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is needed for something else.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
-        let (log, last) = (self.raft.log(), self.retention.newest_file_index);
+        let (log, file_index) = (self.raft.log(), self.retention.newest_file_index);
         // A file that is ahead of the state may still be installed. During a write of the replica's metadata (its description), a
         // file may hold the only durable copy of the membership.
-        if last > log.applied()
+        if file_index > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
             return;
         }
         let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
-        let is_obsolete = last < log.first().prev();
+        let is_obsolete = file_index < log.first().prev();
         let account = &turn.peer_budget.account;
         let should_delete = if account.is_recalled(self.group) {
             true // the account needs the file's space back
         } else if self.saves_by_flush(turn) {
             // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
-            is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(last))
+            is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(file_index))
         } else if self.has_unneeded_file(turn) {
             self.save_fallback(turn); // writes a new file, which replaces both the uninstalled file and the replica's own
             false
@@ -255,10 +259,10 @@ impl<P, R> Replica<P, R> {
         if !should_delete || !turn.is_state_persistent {
             return;
         }
-        if last == self.retention.restored && self.failure().is_none() {
-            self.delete_restored_files(turn, last);
+        if file_index == self.retention.restored && self.failure().is_none() {
+            self.delete_restored_files(turn, file_index);
         } else {
-            self.flush(turn, last.next()); // deletes the files once the state is durable
+            self.flush(turn, file_index.next()); // deletes the files once the state is durable
         }
     }
 }
@@ -281,9 +285,9 @@ impl<P, R> Shard<P, R> {
     /// Runs a sweep if one is due. Called at each tick.
     pub(super) fn maybe_sweep(&mut self) {
         let tick = self.turn.config.tick;
-        let ticks = SWEEP_PERIOD.as_nanos().div_ceil(tick.as_nanos().max(1));
-        let ticks = u32::try_from(ticks).unwrap_or(u32::MAX);
-        if !self.turn.ticks.is_multiple_of(ticks.into()) {
+        let period_ticks = SWEEP_PERIOD.as_nanos().div_ceil(tick.as_nanos().max(1));
+        let period_ticks = u32::try_from(period_ticks).unwrap_or(u32::MAX);
+        if !self.turn.ticks.is_multiple_of(period_ticks.into()) {
             return;
         }
         let turn = &mut self.turn;
@@ -293,7 +297,7 @@ impl<P, R> Shard<P, R> {
             .account
             .should_free_space(&mut turn.space_refusals_seen);
         let sweep = Sweep {
-            period: tick * ticks,
+            period: tick * period_ticks,
             grace: if is_space_low || turn.log_space == Room::Full {
                 SHORT_FILE_GRACE
             } else {
@@ -305,12 +309,17 @@ impl<P, R> Shard<P, R> {
         for group in std::mem::take(&mut self.turn.groups_to_sweep) {
             self.with_replica(group, |replica, turn| {
                 replica.sweep(turn, sweep);
-                waiting.extend(replica.reservation.lacks_space.then_some(group));
-                turn.groups_to_sweep
-                    .extend(replica.needs_sweep(turn).then_some(group));
+                if replica.reservation.lacks_space {
+                    waiting.push(group);
+                }
+                if replica.needs_sweep(turn) {
+                    turn.groups_to_sweep.insert(group);
+                }
             });
         }
-        self.turn.peer_budget.report_waiting_for_space(self.id, waiting);
+        self.turn
+            .peer_budget
+            .report_waiting_for_space(self.id, waiting);
         while self.enforce_budget() {}
     }
 

@@ -34,12 +34,21 @@ pub(super) enum Step<P, R> {
     Applied(Index),
 }
 
+/// Consecutive steps in the queue that belong to one group.
+struct StepRange {
+    group: GroupId,
+    /// The position of the first step.
+    start: usize,
+    /// The position after the last step.
+    end: usize,
+}
+
 /// The inputs that the replicas have not handled yet.
 pub(super) struct RunQueue<P, R> {
     /// The steps in order of arrival.
     steps: Vec<Step<P, R>>,
-    /// Ranges of consecutive `steps` for one group: the group, the first position, and the position after the last.
-    ranges: Vec<(GroupId, usize, usize)>,
+    /// Divides `steps` by group. Sorting these ranges brings each group's steps together without moving them.
+    ranges: Vec<StepRange>,
 }
 
 impl<P, R> Default for RunQueue<P, R> {
@@ -53,11 +62,15 @@ impl<P, R> Default for RunQueue<P, R> {
 
 impl<P, R> RunQueue<P, R> {
     pub fn push(&mut self, group: GroupId, step: Step<P, R>) {
-        let at = self.steps.len();
+        let position = self.steps.len();
         self.steps.push(step);
         match self.ranges.last_mut() {
-            Some((last, _, end)) if *last == group => *end += 1,
-            _ => self.ranges.push((group, at, at + 1)),
+            Some(last) if last.group == group => last.end += 1,
+            _ => self.ranges.push(StepRange {
+                group,
+                start: position,
+                end: position + 1,
+            }),
         }
     }
 
@@ -104,23 +117,32 @@ impl<P, R> Shard<P, R> {
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
     ) {
         let mut queue = std::mem::take(&mut self.queue);
-        queue.ranges.sort_by_key(|range| range.0);
-        let mut remaining_groups = queue.ranges.chunk_by(|left, right| left.0 == right.0);
-        // The table look-ups skip the first three groups, because `Replicas::prefetch` below covers the next three replicas.
-        let mut groups_to_look_up = remaining_groups.clone().skip(3).map(|ranges| ranges[0].0);
+        queue.ranges.sort_by_key(|range| range.group);
+        let mut remaining_groups = queue
+            .ranges
+            .chunk_by(|left, right| left.group == right.group);
+        // Each iteration first prefetches the data of later iterations into the CPU cache. That affects only the speed.
+        // The table look-ups skip the first three groups, because `Replicas::prefetch` covers the next three replicas.
+        let mut groups_to_look_up = remaining_groups
+            .clone()
+            .skip(3)
+            .map(|ranges| ranges[0].group);
         let mut ranges_done = 0_usize;
-        for (nth, ranges) in remaining_groups.clone().enumerate() {
-            if nth % LOOKUP_BATCH == 0 {
+        for (groups_done, ranges) in remaining_groups.clone().enumerate() {
+            if groups_done % LOOKUP_BATCH == 0 {
                 self.groups
                     .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
             }
             remaining_groups.next();
             self.groups
-                .prefetch(remaining_groups.clone().map(|ranges| ranges[0].0));
+                .prefetch(remaining_groups.clone().map(|ranges| ranges[0].group));
             // Load upcoming steps and their messages into the CPU cache.
             for _ in ranges {
-                let step =
-                    |distance: usize| queue.steps.get(queue.ranges.get(ranges_done + distance)?.1);
+                let step = |distance: usize| {
+                    queue
+                        .steps
+                        .get(queue.ranges.get(ranges_done + distance)?.start)
+                };
                 step(LOOKUP_BATCH).inspect(|step| prefetch::value(*step));
                 prefetch::messages(|distance| match step(distance)? {
                     Step::Message(envelope) => Some(&envelope.message),
@@ -128,9 +150,11 @@ impl<P, R> Shard<P, R> {
                 });
                 ranges_done += 1;
             }
-            let group = ranges[0].0;
-            let positions = ranges.iter().flat_map(|&(_, first, end)| first..end);
-            let steps = positions.map(|at| std::mem::replace(&mut queue.steps[at], Step::Visit));
+            // Run this group's steps. A `Visit` is left in the place of each.
+            let group = ranges[0].group;
+            let positions = ranges.iter().flat_map(|range| range.start..range.end);
+            let steps = positions
+                .map(|position| std::mem::replace(&mut queue.steps[position], Step::Visit));
             if let Some(replica) = self.groups.get_mut(&group) {
                 replica.is_dirty = true;
                 replica.raft.reuse_effects(&mut self.turn.spare_effects); // saves an allocation

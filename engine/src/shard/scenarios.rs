@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::turn::Turn;
-use super::{Shard, Supervision, RejoinPolicy};
+use super::{RejoinPolicy, Shard, Supervision};
 use crate::config::Config;
 use crate::error::StartError;
 use crate::raft::Group;
@@ -56,7 +56,6 @@ impl<M: StateMachine> Node<'_, M> {
             machine: self.machine,
             snapshots: self.snapshots,
         };
-        // A group does not count a replica whose disk was wiped. `RejoinPolicy` is the policy for such a replica.
         let rejoin_policy = if self.rejoins {
             RejoinPolicy::Automatic
         } else {

@@ -15,6 +15,7 @@
 use super::fetches::Fetches;
 use super::membership::{AppendedChange, changed_nodes};
 use super::replica::Replica;
+use super::retention::LIVE_PEER_ELECTION_TIMEOUTS;
 use super::turn::Turn;
 use super::{ApplyTask, BatchInFlight, Shard};
 use crate::block::Block;
@@ -89,7 +90,9 @@ impl Snapshots {
 
     /// Returns the last index that the newest snapshot covers, or zero.
     pub fn index(&self) -> Index {
-        self.newest.as_ref().map_or(Index::ZERO, |s| s.index)
+        self.newest
+            .as_ref()
+            .map_or(Index::ZERO, |snapshot| snapshot.index)
     }
 
     /// Returns the index up to which a snapshot or a flush has made the state durable.
@@ -187,49 +190,51 @@ impl<P, R> Replica<P, R> {
         self.maybe_save(turn);
     }
 
+    /// Whether the log should be compacted: on request, because it is long, or to get rid of an unreadable entry.
+    fn is_compaction_due(&self, turn: &Turn<P, R>) -> bool {
+        let submitted_index = self.raft.log().applying();
+        let durable_index = self.snapshots.durable_index();
+        let bytes_since_save = self.snapshots.bytes_since_save;
+        let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
+        let is_log_long = entries_since_save >= turn.config.snapshot_entries
+            || bytes_since_save >= turn.config.snapshot_bytes;
+        let is_worth_cost = || {
+            self.saves_by_flush(turn)
+                || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
+        };
+        // The last entry that cannot be read from disk, or zero.
+        let unreadable = self.raft.log().unreadable();
+        let would_cover_unreadable = durable_index < unreadable && unreadable <= submitted_index;
+        self.snapshots.requested_log_length.is_some()
+            || (is_log_long && is_worth_cost())
+            || would_cover_unreadable
+    }
+
     /// Starts a snapshot or a flush if one is due, or if a peer needs a snapshot.
     pub(super) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
+        let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
-        let Snapshots {
-            bytes_since_save,
-            needed_by_peer,
-            ..
-        } = self.snapshots;
-        let durable_index = self.snapshots.durable_index();
-        // The last entry that cannot be read from disk, or zero. Only a compaction can remove such an entry.
-        let unreadable = self.raft.log().unreadable();
-        let is_log_long = submitted_index.0.saturating_sub(durable_index.0)
-            >= turn.config.snapshot_entries
-            || bytes_since_save >= turn.config.snapshot_bytes;
-        let saves_by_flush = || self.saves_by_flush(turn);
-        let is_worth_cost = || {
-            saves_by_flush() || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
-        };
-        let is_compaction_due = self.snapshots.requested_log_length.is_some()
-            || (is_log_long && is_worth_cost())
-            || (durable_index < unreadable && unreadable <= submitted_index);
+        let needed_by_peer = self.snapshots.needed_by_peer;
         let is_needed_by_peer =
             self.snapshots.index() < needed_by_peer && needed_by_peer <= submitted_index;
-        // Flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction, and the
-        // constant flushes of a busy group must not block the peer's snapshot.
-        let peer_has_priority = is_needed_by_peer && self.snapshots.last_was_flush;
-        if !(is_compaction_due || is_needed_by_peer || self.lacks_fallback())
-            || self.savable_index(turn).is_none()
-        {
+        let is_save_due = is_compaction_due || is_needed_by_peer || self.lacks_fallback();
+        if !is_save_due || self.savable_index(turn).is_none() {
             return;
         }
-        let saves_by_flush = saves_by_flush();
-        if is_needed_by_peer && (peer_has_priority || !is_compaction_due || !saves_by_flush) {
+        let saves_by_flush = self.saves_by_flush(turn);
+        let is_flush_due = is_compaction_due && saves_by_flush;
+        // If both are due, flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction,
+        // and the constant flushes of a busy group must not block the peer's snapshot.
+        if is_needed_by_peer && (self.snapshots.last_was_flush || !is_flush_due) {
             // A snapshot for a peer needs a free transfer slot and disk space.
             if self.reserve_for_transfer(turn) {
                 return self.save_with_reservation(turn);
             }
-            // The argument is the number of election timeouts within which the peer must have responded.
-            if !self.live_peer_needs_snapshot(1) {
+            if !self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) {
                 self.snapshots.needed_by_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
-        if is_compaction_due && saves_by_flush {
+        if is_flush_due {
             self.flush(turn, self.next_compacted_index());
         } else if is_compaction_due || self.lacks_fallback() {
             let has_started = self.save_fallback(turn);
@@ -269,7 +274,9 @@ impl<P, R> Replica<P, R> {
         // An account's `floor` is the free space below which it refuses work of a priority. `Puts` are client writes, and `Spare`
         // files are optional, so their floor is higher. The disk counts as almost full below the higher floor.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
-        if turn.is_state_persistent && (self.lacks_fallback() || !account.fits(Priority::Puts, margin)) {
+        if turn.is_state_persistent
+            && (self.lacks_fallback() || !account.fits(Priority::Puts, margin))
+        {
             self.flush(turn, self.next_compacted_index());
         }
     }
@@ -433,9 +440,9 @@ impl<P, R> Replica<P, R> {
 
     /// Compacts the log after the state has become durable up to `index`. Only lagging peers still need those entries.
     fn compact_after_save(&mut self, turn: &mut Turn<P, R>, index: Index) {
-        let retained_entries = self.snapshots.requested_log_length.take();
-        let end =
-            Index((index.0).saturating_sub(retained_entries.unwrap_or(turn.config.retain_entries)));
+        let requested_log_length = self.snapshots.requested_log_length.take();
+        let retained_entries = requested_log_length.unwrap_or(turn.config.retain_entries);
+        let end = Index(index.0.saturating_sub(retained_entries));
         self.compact_when_unneeded(turn, end);
         self.mark_dirty(turn); // the shard must collect this replica's effects
         self.compact_unreadable(turn);

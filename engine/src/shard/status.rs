@@ -128,11 +128,11 @@ impl<P, R> Shard<P, R> {
                     commit.0.saturating_sub(progress.matched.0)
                 }
             });
+            let reachable_voters = voters.iter().filter(|node| is_reachable(node)).count();
             GroupSummary {
                 group,
                 leader: raft.leader().filter(|_| !has_failed),
-                has_quorum: voters.iter().filter(|node| is_reachable(node)).count()
-                    > voters.len() / 2,
+                has_quorum: reachable_voters > voters.len() / 2,
                 is_complete: raft.membership().members.keys().all(is_reachable),
                 is_resting: raft.is_quiesced() && !has_failed,
                 is_halted: replica.reported_failure().is_some(),

@@ -1,10 +1,13 @@
-//! The state that a node's control plane shares with its shards, which are the event loops that run the Raft groups.
+//! The state that a node's shards (the event loops that run its Raft groups) share with the server that embeds the engine.
 //!
-//! The **control plane** is the part of a server that manages its groups. It stores its own data in Raft groups too.
+//! The server's **control plane** creates and deletes groups, and stores its own data in Raft groups too. This module lets the
+//! shards cooperate with it in two ways:
 //!
-//! Most of this state concerns replicas that must be deleted, but may hold the last copy of a write. The node keeps such a replica
-//! until it is **exported**: saved to a file. A node with a control plane exports replicas, and so does a server in etcd mode.
-//! Other nodes leave this state at its default.
+//! 1. A replica that must be deleted may hold the last copy of a write. Its shard then stops it, and lists it here. The server polls
+//!    the list, **exports** each replica (saves its data to a file), and then tells the shard to delete it.
+//! 2. The control plane's own groups may still write when the disk is nearly full, because their commands free space.
+//!
+//! An application that uses neither feature leaves this state at its default.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -12,22 +15,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use super::pacing::LogWriters;
 use crate::traits::{Log, Room};
 use crate::types::GroupId;
 
-/// The state that all shards of a node share with its control plane.
+/// The state that all shards of a node share with the server.
 #[derive(Debug, Default)]
 pub struct Supervision {
-    /// Detects whether several groups write to the log.
-    pub(super) log_writers: super::pacing::LogWriters,
-    /// The lowest id of the control plane's own groups. Unset if the node has no control plane.
-    first_control_group: OnceLock<GroupId>,
-    /// The groups whose local replica is an **outcast**: an operator left it out when recovering the group from a loss of quorum.
-    pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
-    /// Replicas other than outcasts that wait for an export ([`super::exports`]).
-    pub(super) pending_exports: Mutex<BTreeSet<GroupId>>,
-    /// Whether the node exports replicas.
+    /// Whether the server exports replicas.
     exports_enabled: AtomicBool,
+    /// The groups whose local replica waits for its export ([`super::exports`]). Outcasts are not included.
+    pub(super) pending_exports: Mutex<BTreeSet<GroupId>>,
+    /// The groups whose local replica is an **outcast**: an operator left it out when recovering the group from a loss of quorum.
+    /// The control plane exports these replicas too.
+    pub(super) outcasts: Mutex<BTreeSet<GroupId>>,
+    /// The control plane's own groups have this id and all higher ones. Unset if the node has no control plane.
+    first_control_group: OnceLock<GroupId>,
+    /// Tracks whether several groups compete for the log ([`super::pacing`]). Only the shards use it. It is here because all shards
+    /// of the node need the same instance.
+    pub(super) log_writers: LogWriters,
 }
 
 impl Supervision {
@@ -41,12 +47,12 @@ impl Supervision {
         self.outcasts.lock().contains(&group)
     }
 
-    /// Records that the node will export each replica that [`Self::unexported`] lists, and discard it afterwards.
+    /// Enables exports. The caller must then poll [`Self::unexported`], and export and discard each replica that it lists.
     pub fn begin_exports(&self) {
         self.exports_enabled.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the replicas that wait for an export, because they may hold the last copy of a write.
+    /// Returns the groups whose local replica waits for its export.
     pub fn unexported(&self) -> Vec<GroupId> {
         self.pending_exports.lock().iter().copied().collect()
     }
@@ -59,18 +65,19 @@ impl Supervision {
         self.first_control_group.get().is_some()
     }
 
-    /// Returns whether the log has space for a group's new entries. `log_space` is the log's result for an ordinary group.
+    fn is_control_group(&self, group: GroupId) -> bool {
+        self.first_control_group
+            .get()
+            .is_some_and(|first| group >= *first)
+    }
+
+    /// Returns whether the log has space for this group's new entries. `log_space` is the answer for an ordinary group.
     ///
-    /// The log keeps a reserve of space for the time when the disk is full. The control plane's groups may use it, because their
-    /// commands free space. A group for which [`Log::has_reserve_for`] is true may use it too.
+    /// The log reports `Full` while a reserve of disk space is still left. The control plane's groups may use that reserve, and so
+    /// may any group to which the log itself grants it.
     pub(crate) fn log_space_for(&self, group: GroupId, log_space: Room, log: &dyn Log) -> Room {
-        let is_control_group = || {
-            self.first_control_group
-                .get()
-                .is_some_and(|first| *first <= group)
-        };
         match log_space {
-            Room::Full if is_control_group() && log.has_reserve() => Room::Free,
+            Room::Full if self.is_control_group(group) && log.has_reserve() => Room::Free,
             Room::Full if log.has_reserve_for(group) => Room::Free,
             Room::Free | Room::Busy | Room::Full => log_space,
         }

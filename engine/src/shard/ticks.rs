@@ -12,24 +12,31 @@ use std::collections::BTreeSet;
 
 use rustc_hash::FxHashMap;
 
-use super::Shard;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::turn::Turn;
+use super::{BatchInFlight, Shard};
 use crate::raft::effects::Input;
 use crate::types::{GroupId, NodeId};
 
 /// The maximum number of ticks that a lazy replica receives at once.
 const LAZY_TICKS: u32 = 4;
 
+/// How a replica that is not quiesced receives its ticks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TickMode {
+    Awake,
+    Lazy,
+}
+
 /// The tick schedule of all replicas of a shard.
 #[derive(Debug, Default)]
 pub(super) struct TickScheduler {
-    /// The groups that receive ticks. The value is true for a lazy replica.
-    ticking: FxHashMap<GroupId, bool>,
-    /// Pending updates of `ticking`, in order. `Some(is_lazy)` sets a group's mode, and `None` removes the group. The updates are
-    /// applied together, which causes fewer CPU cache misses.
-    mode_changes: Vec<(GroupId, Option<bool>)>,
+    /// The groups that receive ticks.
+    ticking: FxHashMap<GroupId, TickMode>,
+    /// Pending updates of `ticking`, in order. `None` removes the group. The updates are applied together, which causes fewer CPU
+    /// cache misses.
+    mode_changes: Vec<(GroupId, Option<TickMode>)>,
     /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early, and is then reused.
     timers: BTreeSet<(u64, GroupId)>,
     /// Peers that have just connected, each with the tick in which this shard's leaders will be notified.
@@ -53,7 +60,7 @@ pub(super) struct TickState {
 }
 
 impl TickState {
-    /// Returns the clock for a replica that arrives from another shard.
+    /// Returns the tick state of a replica that arrives from another shard.
     pub(super) fn after_move() -> Self {
         Self {
             skips_tick: true,
@@ -65,9 +72,9 @@ impl TickState {
 impl TickScheduler {
     /// Returns the groups that receive this tick, sorted. They include all groups with a waiting request.
     pub(super) fn groups_to_tick(&mut self, tick: u64) -> Vec<GroupId> {
-        for (group, is_lazy) in std::mem::take(&mut self.mode_changes) {
-            match is_lazy {
-                Some(is_lazy) => self.ticking.insert(group, is_lazy),
+        for (group, mode) in std::mem::take(&mut self.mode_changes) {
+            match mode {
+                Some(mode) => self.ticking.insert(group, mode),
                 None => self.ticking.remove(&group),
             };
         }
@@ -75,7 +82,7 @@ impl TickScheduler {
         let selected = self
             .ticking
             .iter()
-            .filter(|(_, is_lazy)| includes_lazy || !**is_lazy);
+            .filter(|(_, mode)| includes_lazy || **mode == TickMode::Awake);
         let mut groups: Vec<GroupId> = selected.map(|(group, _)| *group).collect();
         groups.sort_unstable();
         groups
@@ -83,7 +90,7 @@ impl TickScheduler {
 
     /// Adds a group that has moved to this shard, as awake.
     pub(super) fn add_moved(&mut self, group: GroupId) {
-        self.mode_changes.push((group, Some(false)));
+        self.mode_changes.push((group, Some(TickMode::Awake)));
     }
 
     /// Stops the ticks of a group that has quiesced or is no longer on this shard.
@@ -101,10 +108,11 @@ impl TickScheduler {
 impl<P, R> Replica<P, R> {
     /// Whether a client's request, a membership call or a retry after a failure of the state is pending. Their timers need ticks.
     fn has_pending_request_or_retry(&self) -> bool {
-        !(self.proposals.is_empty()
-            && self.read_requests.is_empty()
-            && self.reads_awaiting_apply.is_empty()
-            && self.new_reads.is_empty())
+        let has_reads = !self.read_requests.is_empty()
+            || !self.reads_awaiting_apply.is_empty()
+            || !self.new_reads.is_empty();
+        !self.proposals.is_empty()
+            || has_reads
             || self.has_transition(|transitions| {
                 transitions.has_waiting_callers() || transitions.failures.wait_ticks > 0
             })
@@ -118,20 +126,20 @@ impl<P, R> Replica<P, R> {
             }
         } else if self.tick_state.quiesced_until > 0 {
             let remaining_ticks = self.tick_state.quiesced_until.saturating_sub(tick);
-            // A quiesced ("resting") core needs no ticks, only the number that remain until it wakes.
+            // A quiesced core needs no ticks, only the number that remain until it wakes.
             (self.raft).advance_quiescence(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
     }
 
     /// Resumes the replica's ticks from the current one.
-    fn wake(&mut self, turn: &mut Turn<P, R>, is_lazy: bool) {
+    fn wake(&mut self, turn: &mut Turn<P, R>, mode: TickMode) {
         self.pass_skipped_ticks(turn.ticks);
         self.tick_state.quiesced_until = 0;
         self.tick_state.is_ticking = true;
-        self.tick_state.lazy_last_tick = is_lazy.then_some(turn.ticks);
+        self.tick_state.lazy_last_tick = (mode == TickMode::Lazy).then_some(turn.ticks);
         turn.tick_scheduler
             .mode_changes
-            .push((self.group, Some(is_lazy)));
+            .push((self.group, Some(mode)));
     }
 
     /// Chooses the replica's mode. Called after the shard has collected the core's output.
@@ -146,12 +154,19 @@ impl<P, R> Replica<P, R> {
                 // A replica has `transitions` during a membership change, a repair of its state, or a move to another shard.
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
-            if !self.tick_state.is_ticking || is_lazy != self.tick_state.lazy_last_tick.is_some() {
-                self.wake(turn, is_lazy);
+            let was_lazy = self.tick_state.lazy_last_tick.is_some();
+            if !self.tick_state.is_ticking || is_lazy != was_lazy {
+                let mode = if is_lazy {
+                    TickMode::Lazy
+                } else {
+                    TickMode::Awake
+                };
+                self.wake(turn, mode);
             }
         } else if self.tick_state.quiesced_until == 0 {
             turn.tick_scheduler.remove(self.group);
-            (self.tick_state.is_ticking, self.tick_state.lazy_last_tick) = (false, None);
+            self.tick_state.is_ticking = false;
+            self.tick_state.lazy_last_tick = None;
             self.tick_state.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
             self.set_timer(turn);
             // A quiesced replica should use little memory.
@@ -171,7 +186,9 @@ impl<P, R> Replica<P, R> {
         } = self.tick_state;
         if timer_tick == 0 || timer_tick > quiesced_until {
             turn.tick_scheduler.timers.remove(&(timer_tick, self.group));
-            turn.tick_scheduler.timers.insert((quiesced_until, self.group));
+            turn.tick_scheduler
+                .timers
+                .insert((quiesced_until, self.group));
             self.tick_state.timer_tick = quiesced_until;
         }
     }
@@ -182,7 +199,7 @@ impl<P, R> Replica<P, R> {
         if self.tick_state.quiesced_until > turn.ticks {
             self.set_timer(turn);
         } else if !self.tick_state.is_ticking {
-            self.wake(turn, false);
+            self.wake(turn, TickMode::Awake);
         }
     }
 
@@ -253,7 +270,8 @@ impl<P, R> Shard<P, R> {
         turn.ticks += 1;
         for (timer_tick, group) in turn.tick_scheduler.take_due_timers(turn.ticks) {
             let replica = groups.get_mut(&group);
-            if let Some(replica) = replica.filter(|replica| replica.tick_state.timer_tick == timer_tick)
+            if let Some(replica) =
+                replica.filter(|replica| replica.tick_state.timer_tick == timer_tick)
             {
                 replica.on_timer(turn);
             }
@@ -263,7 +281,8 @@ impl<P, R> Shard<P, R> {
         }
         // Free the memory that a burst of work has allocated.
         self.queue.shrink();
-        (self.spare_batch, turn.spare_effects) = Default::default();
+        self.spare_batch = BatchInFlight::default();
+        turn.spare_effects = None;
         // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
         let ticking = &mut turn.tick_scheduler.ticking;
         ticking.shrink_to(4 * ticking.len());
@@ -271,12 +290,8 @@ impl<P, R> Shard<P, R> {
         self.request_leaderships();
         self.offer_leaderships();
         self.maybe_sweep(); // deletes entries and snapshot files that peers no longer need
-        let turn = &self.turn;
-        // `forward_ticks` is the timeout of a client's request.
-        let is_expiry_tick = turn
-            .ticks
-            .is_multiple_of(u64::from(turn.config.forward_ticks.max(1)));
-        if is_expiry_tick {
+        let request_timeout_ticks = u64::from(self.turn.config.forward_ticks.max(1));
+        if self.turn.ticks.is_multiple_of(request_timeout_ticks) {
             self.run_steps(); // the queue may hold responses to these requests
             self.expire_requests();
         }

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::membership::AppendedChange;
+use super::membership::{AppendedChange, ProposedChange};
 use super::refill::Failures;
 use super::replica::Replica;
-use super::{ApplyTask, JoinReply, LeaveReply, MembershipReply};
+use super::{ApplyTask, JoinReply, LeaveReply};
 use crate::raft::conf_change::ConfChange;
 use crate::raft::membership::Member;
 use crate::raft::message::JoinRefusal;
@@ -22,8 +22,8 @@ pub(super) struct Transitions<P> {
     pub held_apply_tasks: Option<Vec<ApplyTask<P>>>,
     /// The number of writes of the replica's metadata (its description) to the log that are not durable yet.
     pub pending_description_writes: u32,
-    /// Proposed changes whose log index is not known yet, by request number. Each has its arrival tick and its callback.
-    pub proposed_changes: BTreeMap<u64, (u64, MembershipReply)>,
+    /// Proposed changes whose log index is not known yet, by request number.
+    pub proposed_changes: BTreeMap<u64, ProposedChange>,
     /// Proposed changes whose log index is known, by that index.
     pub appended_changes: BTreeMap<Index, AppendedChange>,
     /// Callers that wait for this node to join, each with the role and address that it requested.
@@ -59,10 +59,10 @@ impl<P> Default for Transitions<P> {
 impl<P> Transitions<P> {
     /// Whether any caller waits for the result of a membership change, a join or a leave.
     pub fn has_waiting_callers(&self) -> bool {
-        !(self.proposed_changes.is_empty()
-            && self.appended_changes.is_empty()
-            && self.join_callers.is_empty()
-            && self.leave_callers.is_empty())
+        !self.proposed_changes.is_empty()
+            || !self.appended_changes.is_empty()
+            || !self.join_callers.is_empty()
+            || !self.leave_callers.is_empty()
     }
 
     /// Whether a configuration change waits to be passed to the core, or to become durable.

@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 
 use super::apply_budget::ApplyBudget;
 use super::cache_budget::CacheBudget;
-use super::ticks::TickScheduler;
 use super::effects::{AdminResponse, TurnEffects};
 use super::fetches::Fetches;
 use super::leader_balance::LeaderBalance;
+use super::leader_transfers::LeadershipRequests;
 use super::pacing::LogSharing;
 use super::peer_budget::PeerBudget;
 use super::peer_silence::SilenceDetector;
-use super::leader_transfers::LeadershipRequests;
 use super::rejoining::RejoinPolicy;
 use super::supervision::Supervision;
+use super::ticks::TickScheduler;
 use crate::config::Config;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;

@@ -22,7 +22,7 @@
 
 use std::sync::Arc;
 
-use super::claim::ClaimRecord;
+use super::ledger::ClaimRecord;
 use super::{Account, Claim, Ledger, NoRoom, Priority};
 use crate::types::GroupId;
 
@@ -152,11 +152,11 @@ impl Account {
     fn lendable_bytes(&self, ledger: &Ledger, purpose: Purpose) -> u64 {
         let totals = ledger.claims.totals();
         let bytes_above = |floor| ledger.unclaimed_bytes().saturating_sub(floor);
-        let small_loan_bytes_left = self
+        let small_loan_quota_left = self
             .max_small_loan_bytes()
             .saturating_sub(totals.small_loan_bytes);
         let small_loan_bytes_left =
-            small_loan_bytes_left.min(bytes_above(self.floor(Priority::Freeing)));
+            small_loan_quota_left.min(bytes_above(self.floor(Priority::Freeing)));
         let half_reserve = self.floor(Priority::Entries) / 2;
         match purpose {
             Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
@@ -184,7 +184,7 @@ impl Account {
             is_large: self.is_large(bytes),
             growth_bytes,
         };
-        Claim::new(self, ledger.claims.open(bytes, Some(loan)))
+        Claim::new(self, ledger.claims.insert(bytes, Some(loan)))
     }
 
     /// Changes each of a group's loans whose file is complete.

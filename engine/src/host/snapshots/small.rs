@@ -74,7 +74,9 @@ impl<M: StateMachine> Inner<M> {
         while let Some(work) = unclassified.take() {
             match work {
                 _ if !self.is_small(&work) => drop(work.enqueue(large)),
-                SnapshotWork::Task(SnapshotTask::Restore(group, _)) if is_joining_or_leaving(group) => {
+                SnapshotWork::Task(SnapshotTask::Restore(group, _))
+                    if is_joining_or_leaving(group) =>
+                {
                     if batch.is_empty() {
                         deadline = Instant::now() + BATCH_TIMEOUT;
                     }
