@@ -15,19 +15,18 @@
 mod apply_budget;
 mod bootstrap;
 mod cache_budget;
-mod clocks;
 mod durability;
 mod effects;
 mod exports;
 mod fetches;
 mod joining;
 mod leader_balance;
+mod leader_transfers;
 mod membership;
 mod moving;
 mod pacing;
 mod peer_budget;
 mod peer_silence;
-mod preferred;
 mod recovery;
 mod refill;
 mod rejoining;
@@ -44,6 +43,7 @@ pub mod scenarios;
 mod snapshots;
 mod status;
 mod supervision;
+mod ticks;
 mod transitions;
 mod turn;
 
@@ -57,10 +57,10 @@ pub use self::effects::{
 };
 pub use self::fetches::{Fetch, Fetched};
 pub use self::moving::Moved;
-use self::moving::Moving;
+use self::moving::PendingMove;
 #[doc(hidden)]
 pub use self::peer_budget::{Backlog, PeerBudget};
-pub(crate) use self::rejoining::Uncounted;
+pub(crate) use self::rejoining::RejoinPolicy;
 use self::removal::{OrphanSnapshots, PendingRemoval};
 use self::replica::Replica;
 use self::replicas::Replicas;
@@ -146,26 +146,32 @@ pub struct Shard<P, R> {
     /// Pending deletions of snapshots that arrived for groups without a replica here.
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
-    left: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
+    left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// Empty writes of the previous turn, each with its group and its write number. They had no batch to wait for, so the next turn
     /// reports them as durable.
     writes_without_batch: Vec<(GroupId, u64)>,
     /// Snapshot installations of the previous turn that had no batch to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The group that is moving to another shard.
-    moving: Option<Moving<P, R>>,
+    moving: Option<PendingMove<P, R>>,
     /// Groups that have moved away, each with its destination shard.
     moved: BTreeMap<GroupId, u32>,
 }
 
 impl<P, R> Shard<P, R> {
-    /// Creates an empty shard. `keeps_state` is whether the state machine's flushed state survives a restart.
+    /// Creates an empty shard. `is_state_persistent` is whether the state machine's flushed state survives a restart.
     /// `seed` initializes the random election timeouts and the request numbers.
-    pub fn new(id: u32, config: Config, log: Arc<dyn Log>, keeps_state: bool, seed: u64) -> Self {
+    pub fn new(
+        id: u32,
+        config: Config,
+        log: Arc<dyn Log>,
+        is_state_persistent: bool,
+        seed: u64,
+    ) -> Self {
         Self {
             id,
             groups: Replicas::default(),
-            turn: Turn::new(id, config, log, keeps_state, seed),
+            turn: Turn::new(id, config, log, is_state_persistent, seed),
             queue: RunQueue::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
@@ -175,7 +181,7 @@ impl<P, R> Shard<P, R> {
             removals: Vec::new(),
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
-            left: BTreeMap::new(),
+            left_groups: BTreeMap::new(),
             writes_without_batch: Vec::new(),
             installs_without_batch: Vec::new(),
             moving: None,
@@ -210,12 +216,12 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. `Input::Wish` starts
-            // that request. It is skipped if an interrupted rejoin has already been resumed.
+            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. That request is
+            // not needed if an interrupted rejoin has already been resumed.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
-                replica.step(turn, Input::Wish(Some(desired_membership)));
+                replica.set_desired_membership(turn, Some(desired_membership));
             }
         });
     }
@@ -519,7 +525,7 @@ impl<P, R> Shard<P, R> {
                 ..GroupWrite::new(group)
             });
         }
-        let mut writes = Writes::new(writes);
+        let mut writes = MergedWrites::new(writes);
         for group in std::mem::take(&mut self.turn.dirty) {
             // A visit has no input. It only collects the replica's effects.
             self.queue.push(group, Step::Visit);
@@ -543,7 +549,7 @@ impl<P, R> Shard<P, R> {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
             // The node tracks whether several groups compete for the log.
-            self.turn.supervision.writers.on_batch(&writes);
+            self.turn.supervision.log_writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
             self.in_flight.push_back(batch);
@@ -573,19 +579,21 @@ impl<P, R> Shard<P, R> {
 }
 
 /// The writes of one turn, merged into one for each group.
-struct Writes {
+struct MergedWrites {
     all: Vec<GroupWrite>,
     /// The positions in `all` of the writes that create, remove or describe a group. A linear search for each write would take
     /// quadratic time after a bootstrap of thousands of groups.
     with_meta: BTreeMap<GroupId, usize>,
 }
 
-impl Writes {
+impl MergedWrites {
     /// Starts with the writes that create, remove or describe groups.
     fn new(with_meta: Vec<GroupWrite>) -> Self {
         let positions = with_meta.iter().enumerate();
         Self {
-            with_meta: positions.map(|(at, write)| (write.group, at)).collect(),
+            with_meta: positions
+                .map(|(position, write)| (write.group, position))
+                .collect(),
             all: with_meta,
         }
     }
@@ -596,9 +604,9 @@ impl Writes {
             return;
         }
         match self.with_meta.get(&write.group) {
-            Some(&at) => {
-                let meta = write.meta.or(self.all[at].meta.take());
-                self.all[at] = GroupWrite { meta, ..write };
+            Some(&position) => {
+                let meta = write.meta.or(self.all[position].meta.take());
+                self.all[position] = GroupWrite { meta, ..write };
             }
             None => self.all.push(write),
         }

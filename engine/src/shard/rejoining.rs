@@ -26,13 +26,13 @@ use crate::state_machine::Withdrawal;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// The policy for an uncounted replica.
+/// Whether an uncounted replica rejoins its group on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Uncounted {
+pub(crate) enum RejoinPolicy {
     /// The replica rejoins automatically.
-    Rejoins,
+    Automatic,
     /// The replica waits for an operator.
-    Stays,
+    Manual,
 }
 
 impl<P, R> Replica<P, R> {
@@ -75,10 +75,7 @@ impl<P, R> Replica<P, R> {
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
-        self.step(
-            turn,
-            Input::Wish(Some(DesiredMembership::Join(desired_member))),
-        );
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
     }
 
     /// Handles a peer's request to join.
@@ -105,10 +102,7 @@ impl<P, R> Replica<P, R> {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
         }
-        self.step(
-            turn,
-            Input::Wish(Some(DesiredMembership::Join(desired_member))),
-        );
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
     }
 
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
@@ -131,14 +125,14 @@ impl<P, R> Replica<P, R> {
     /// Stops serving, because a peer's membership records another incarnation of this node. Deletes the replica if it may rejoin.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         if self.failure().is_none() {
-            let remedy = match turn.uncounted_policy {
-                Uncounted::Rejoins => "it rejoins when the other voters have a quorum",
-                Uncounted::Stays => "remove this member, and add it again",
+            let remedy = match turn.rejoin_policy {
+                RejoinPolicy::Automatic => "it rejoins when the other voters have a quorum",
+                RejoinPolicy::Manual => "remove this member, and add it again",
             };
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        if turn.uncounted_policy == Uncounted::Rejoins
+        if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
             self.raft.set_rejoins_as(Some(desired_member));
@@ -164,15 +158,15 @@ impl<P, R> Replica<P, R> {
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
         self.raft.set_rejoins_as(None);
         if !self.transitions().leave_callers.is_empty() {
-            self.step(turn, Input::Wish(Some(DesiredMembership::Leave)));
+            self.set_desired_membership(turn, Some(DesiredMembership::Leave));
             turn.out.wants_turn = true;
         }
     }
 }
 
 impl<P, R> Shard<P, R> {
-    pub(crate) fn with_uncounted_policy(mut self, uncounted_policy: Uncounted) -> Self {
-        self.turn.uncounted_policy = uncounted_policy;
+    pub(crate) fn with_rejoin_policy(mut self, rejoin_policy: RejoinPolicy) -> Self {
+        self.turn.rejoin_policy = rejoin_policy;
         self
     }
 
