@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft_engine::raft::membership::{Member, MemberRole};
+use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index, NodeId};
@@ -195,14 +195,21 @@ impl World {
     }
 
     /// A member that has the group's data: a witness refuses, and a replica that has forgotten everything waits for
-    /// its operators, while nobody answers what it passes on.
+    /// its operators, while nobody answers what it passes on. A member that is being replaced serves until its successor has joined.
     fn any_member(&mut self, group: GroupId) -> usize {
-        let members = self.groups[&group].members.iter();
-        let members = members.filter(|(_, member)| member.role != MemberRole::Witness);
-        let mut members: Vec<NodeId> = members.map(|(&id, _)| id).collect();
-        if members.iter().any(|&id| self.invariants.is_back(id, group)) {
+        let with_data = |membership: &Membership| -> Vec<NodeId> {
+            let members = membership.members.iter();
+            let members = members.filter(|(_, member)| member.role != MemberRole::Witness);
+            members.map(|(&id, _)| id).collect()
+        };
+        let joined = |mut members: Vec<NodeId>| {
             members.retain(|&id| self.invariants.is_back(id, group));
-        }
+            (!members.is_empty()).then_some(members)
+        };
+        let wanted = with_data(&self.groups[&group]);
+        let members = joined(wanted.clone())
+            .or_else(|| joined(with_data(&self.joiners(group))))
+            .unwrap_or(wanted);
         let id = members[self.rng.random_range(0..members.len())];
         id.get() as usize - 1
     }
