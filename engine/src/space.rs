@@ -131,11 +131,11 @@ impl Account {
 
     /// Sets the groups that need this node: they cannot commit without it, because each of their quorums includes a voter with a full
     /// disk. Their entries may use the reserve, with [`Priority::Freeing`].
-    pub fn set_needed(&self, groups: Arc<BTreeSet<GroupId>>) {
+    pub fn set_dependent_groups(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;
     }
 
-    /// Whether the group cannot commit without this node, as set by [`Self::set_needed`].
+    /// Whether the group cannot commit without this node, as set by [`Self::set_dependent_groups`].
     pub fn is_needed_by(&self, group: GroupId) -> bool {
         self.ledger.lock().dependent_groups.contains(&group)
     }
@@ -175,13 +175,13 @@ impl Account {
 
     /// Measures the volume, and claims `bytes` in addition to the existing claims.
     pub fn claim(self: &Arc<Self>, priority: Priority, bytes: u64) -> Result<Claim, NoRoom> {
-        let claim = self.hold(0);
+        let claim = self.claim_unchecked(0);
         claim.extend(priority, bytes)?;
         Ok(claim)
     }
 
     /// Claims bytes without checking that they are free, for a writer that limits itself by [`Self::room_to_rewrite`].
-    pub fn hold(self: &Arc<Self>, bytes: u64) -> Claim {
+    pub fn claim_unchecked(self: &Arc<Self>, bytes: u64) -> Claim {
         let id = self.ledger.lock().claims.insert(bytes, None);
         Claim::new(self, id)
     }

@@ -98,7 +98,10 @@ impl<P, R> Replica<P, R> {
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
-        let claim = turn.peer_budget.account.book(self.group, purpose, bytes);
+        let claim = turn
+            .peer_budget
+            .account
+            .grant_loan(self.group, purpose, bytes);
         self.reservation.lacks_space = claim.is_err();
         self.reservation.disk_space = claim.ok();
         !self.reservation.lacks_space

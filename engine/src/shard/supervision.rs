@@ -38,7 +38,7 @@ pub struct Supervision {
 
 impl Supervision {
     /// Records that the node has a control plane, whose own groups have the ids from `first_control_group` upwards.
-    pub fn begin(&self, first_control_group: GroupId) {
+    pub fn set_first_control_group(&self, first_control_group: GroupId) {
         self.first_control_group.get_or_init(|| first_control_group);
     }
 
@@ -47,13 +47,13 @@ impl Supervision {
         self.outcasts.lock().contains(&group)
     }
 
-    /// Enables exports. The caller must then poll [`Self::unexported`], and export and discard each replica that it lists.
-    pub fn begin_exports(&self) {
+    /// Enables exports. The caller must then poll [`Self::pending_exports`], and export and discard each replica that it lists.
+    pub fn enable_exports(&self) {
         self.exports_enabled.store(true, Ordering::Relaxed);
     }
 
     /// Returns the groups whose local replica waits for its export.
-    pub fn unexported(&self) -> Vec<GroupId> {
+    pub fn pending_exports(&self) -> Vec<GroupId> {
         self.pending_exports.lock().iter().copied().collect()
     }
 

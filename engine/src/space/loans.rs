@@ -58,8 +58,8 @@ pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_by
 
 impl Account {
     /// Grants a loan for a snapshot file that this node will write later, based on the last measurement of free space. The file's
-    /// writer gets the loan from [`Self::take_booked`].
-    pub fn book(
+    /// writer gets the loan from [`Self::take_granted_loan`].
+    pub fn grant_loan(
         self: &Arc<Self>,
         group: GroupId,
         purpose: Purpose,
@@ -73,8 +73,8 @@ impl Account {
         Ok(claim)
     }
 
-    /// Takes the loan that [`Self::book`] has granted for this group's next file, unless its holder has dropped it.
-    pub fn take_booked(&self, group: GroupId) -> Option<Arc<Claim>> {
+    /// Takes the loan that [`Self::grant_loan`] has granted for this group's next file, unless its holder has dropped it.
+    pub fn take_granted_loan(&self, group: GroupId) -> Option<Arc<Claim>> {
         let loan = self.ledger.lock().unstarted_loans.remove(&group);
         loan?.upgrade()
     }

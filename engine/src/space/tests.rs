@@ -18,8 +18,8 @@ fn fill(account: &Account, free: &AtomicU64, mib: u64) {
 }
 
 fn write_file(account: &Arc<Account>, free: &AtomicU64, mib: u64) -> Arc<Claim> {
-    let booked = account.book(GROUP, Purpose::Transfer, mib * MIB);
-    let claim = booked.expect("it fits");
+    let loan = account.grant_loan(GROUP, Purpose::Transfer, mib * MIB);
+    let claim = loan.expect("it fits");
     claim.on_written(mib * MIB);
     claim.on_finished();
     fill(account, free, mib);
@@ -76,7 +76,7 @@ fn a_loan_causes_no_refusal_and_is_recalled_before_puts_need_its_bytes() {
 #[test]
 fn only_one_large_transfer_borrows_from_the_reserve_and_no_fallback_does() {
     let (account, free) = account(300);
-    let fits = |purpose, mib| account.book(GroupId(2), purpose, mib * MIB).is_ok();
+    let fits = |purpose, mib| account.grant_loan(GroupId(2), purpose, mib * MIB).is_ok();
     assert!(!fits(Purpose::Fallback, 57) && !fits(Purpose::Transfer, 173));
     let _file = write_file(&account, &free, 50);
     assert!(!fits(Purpose::Transfer, 50) && fits(Purpose::Transfer, 1));

@@ -39,16 +39,16 @@ impl SpaceClaims {
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.store else {
             // The size is not known in advance, so the claim starts empty.
-            return Ok(Arc::new(self.account.hold(0)));
+            return Ok(Arc::new(self.account.claim_unchecked(0)));
         };
         // The engine has usually made ("booked") the claim in advance. It has not for an operator's snapshot or an import.
-        if let Some(claim) = self.account.take_booked(group) {
+        if let Some(claim) = self.account.take_granted_loan(group) {
             return Ok(claim);
         }
         self.account.measure();
-        let claim = (self.account).book(group, Purpose::Transfer, state_bytes(group))?;
-        // `book` has listed the claim for a later writer. This call removes it from that list, because it is used now.
-        self.account.take_booked(group);
+        let claim = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
+        // `grant_loan` has listed the claim for a later writer. This call removes it from that list, because it is used now.
+        self.account.take_granted_loan(group);
         Ok(claim)
     }
 

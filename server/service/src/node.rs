@@ -255,7 +255,7 @@ impl Node {
             Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
         });
         // A replica that may hold the last copy of a write is exported before it is discarded. This tells the engine so.
-        host.supervision().begin_exports();
+        host.supervision().enable_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);

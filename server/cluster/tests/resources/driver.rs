@@ -118,7 +118,7 @@ impl World {
         let node = self.node(id);
         node.volume
             .account
-            .set_needed(Arc::clone(&step.verdicts.needing));
+            .set_dependent_groups(Arc::clone(&step.verdicts.needing));
         node.process.health = Some(health);
         node.process.verdicts = step.verdicts;
         self.check_first_readiness(id);

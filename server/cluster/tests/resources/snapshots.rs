@@ -109,11 +109,11 @@ impl World {
     ) -> Option<(File, Arc<Claim>)> {
         let node = &self.nodes[&id];
         let (account, bytes) = (&node.volume.account, node.replicas[&group].store.bytes());
-        let Ok(_booked) = account.book(group, purpose, bytes) else {
+        let Ok(_loan) = account.grant_loan(group, purpose, bytes) else {
             self.count("snapshot without room");
             return None;
         };
-        let claim = account.take_booked(group).unwrap();
+        let claim = account.take_granted_loan(group).unwrap();
         let file = node.volume.file(bytes);
         claim.on_written(bytes);
         claim.on_finished();

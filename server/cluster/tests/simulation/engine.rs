@@ -171,7 +171,7 @@ impl Engine {
         };
         let mut process = Process::start(config, disks, InMemory::default(), seed).unwrap();
         let supervision = Arc::<Supervision>::default();
-        supervision.begin(FIRST_DIRECTORY);
+        supervision.set_first_control_group(FIRST_DIRECTORY);
         process.shard.supervise(Arc::clone(&supervision));
         Self {
             process,

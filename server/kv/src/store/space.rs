@@ -105,7 +105,9 @@ impl Space {
             space: self,
             bytes,
             // `hold` claims the bytes without checking that they are free.
-            _claim: self.account.hold(bytes.min(self.account.room_to_rewrite())),
+            _claim: self
+                .account
+                .claim_unchecked(bytes.min(self.account.room_to_rewrite())),
         }
     }
 

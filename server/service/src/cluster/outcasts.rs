@@ -92,7 +92,7 @@ impl Agent {
         let host = &self.node.host;
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            let unexported = host.supervision().unexported();
+            let unexported = host.supervision().pending_exports();
             exported.retain(|group| unexported.binary_search(group).is_ok());
             failed.retain(|group| unexported.binary_search(group).is_ok());
             // The pause also gives the replicas time to apply their last entries.

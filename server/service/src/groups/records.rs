@@ -190,7 +190,7 @@ impl LocalRecords {
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.supervision.get_or_init(|| Arc::clone(supervision));
         // The engine also learns which group ids are those of directories.
-        supervision.begin(FIRST_DIRECTORY);
+        supervision.set_first_control_group(FIRST_DIRECTORY);
     }
 
     /// Writes these records to the file, or the current copy if `records` is `None`.

@@ -232,7 +232,7 @@ impl Operations {
         let upload = Upload {
             parts: receiver,
             // An empty reservation of disk space, which grows with the upload.
-            claim: self.node.host.machine().account().hold(0),
+            claim: self.node.host.machine().account().claim_unchecked(0),
             dir: PathBuf::from(&self.node.about.data_dir),
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),

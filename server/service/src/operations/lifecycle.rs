@@ -157,7 +157,7 @@ impl Lifecycle {
         let leaving = tokio::time::timeout(timeout, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
             // The replica may hold the last copy of a write, so it is kept until its data has been exported to a file.
-            if self.host.supervision().unexported().contains(&group) {
+            if self.host.supervision().pending_exports().contains(&group) {
                 let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
                 return Status::unavailable(format!("{cause}. {remedy}"));
             }

@@ -115,7 +115,7 @@ impl World {
         let group = self.setup.group();
         let process = self.process(node);
         let is_outcast = process.supervision.is_outcast(group);
-        let waits = is_outcast || !process.supervision.unexported().is_empty();
+        let waits = is_outcast || !process.supervision.pending_exports().is_empty();
         if !waits || process.is_stalled || process.is_fenced || !process.is_idle() {
             return false;
         }

@@ -100,8 +100,8 @@ impl Process {
         let log = Arc::new(MemoryLog::open(group, &replica.disk));
         let supervision = Arc::<Supervision>::default();
         if setup.has(Flag::Supervised) {
-            supervision.begin(FIRST_DIRECTORY);
-            supervision.begin_exports();
+            supervision.set_first_control_group(FIRST_DIRECTORY);
+            supervision.enable_exports();
         }
         let node = Node {
             config: &setup.config(replica),

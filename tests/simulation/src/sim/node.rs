@@ -329,7 +329,7 @@ impl Node {
         };
         let mut shards: Vec<_> = (0..self.shards).map(new_shard).collect();
         let supervision = Arc::<Supervision>::default();
-        supervision.begin_exports();
+        supervision.enable_exports();
         for shard in &mut shards {
             shard.supervise(Arc::clone(&supervision));
         }

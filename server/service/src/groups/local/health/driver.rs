@@ -46,7 +46,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         // needs a voter with a full disk.
         let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
-            account.set_needed(Arc::clone(&groups_using_reserve));
+            account.set_dependent_groups(Arc::clone(&groups_using_reserve));
         }
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
