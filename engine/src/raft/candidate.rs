@@ -55,8 +55,10 @@ pub(super) enum OwnVote {
 
 impl Group {
     /// Starts a pre-vote, or an election if pre-vote is disabled. Does nothing if this replica may not campaign.
+    ///
+    /// A candidate votes for itself, so it must not campaign while a leader's read lease relies on it.
     pub(super) fn campaign(&mut self) {
-        if !self.may_campaign() {
+        if !self.may_campaign() || self.has_lease_promise() {
             return;
         }
         if self.limits.pre_vote {
