@@ -65,8 +65,8 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// Under light load, the transport may delay messages briefly to batch them. A turn with more messages than this is already a
-/// batch, and is sent at once.
+/// Under light load, the transport may delay messages briefly to batch them. If a turn produces more messages than this, they are
+/// already a batch, and are sent at once.
 const MAX_DEFERRED_MESSAGES: usize = 16;
 
 /// The client that waits for a proposal's result. The result is dropped if the client has gone.
@@ -83,7 +83,7 @@ enum TickTask {
     ShortenLog(GroupId, u64),
     /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
-    /// Deletes a replica whose data has been exported. See [`Host::discard_exported`].
+    /// Reports that a replica's data has been exported. See [`Host::discard_exported`].
     DiscardExported(GroupId),
     /// Stops a replica before its export. See [`Host::stop_replica_for_export`].
     StopForExport(GroupId),
@@ -138,7 +138,7 @@ pub struct Host<M: StateMachine> {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// The state that the host shares with its threads. Each `Vec` has one element for each shard.
+/// The state that the host shares with its threads. Each field that is a `Vec` has one element for each shard.
 struct Inner<M: StateMachine> {
     config: Config,
     parts: Parts<M>,
@@ -179,6 +179,7 @@ struct Inner<M: StateMachine> {
     stalled_shards: AtomicU32,
     /// When a log write was last observed to be slow.
     last_slow_write_at: Mutex<Option<std::time::Instant>>,
+    /// Whether [`Host::shut_down`] has been called.
     stopping: AtomicBool,
 }
 
@@ -305,8 +306,8 @@ impl<M: StateMachine> Host<M> {
     /// Requests a snapshot of the local replica, if it has applied entries since its last snapshot. The outcome appears in the
     /// group's status and events.
     ///
-    /// If the state survives a restart ([`StateMachine::keeps_state`]), the snapshot file serves only peers and exports. It is then
-    /// deleted after 15 s without use, provided that another voter has the data.
+    /// If the state machine keeps its state across restarts ([`StateMachine::keeps_state`]), the snapshot file serves only peers and
+    /// exports. The file is then deleted after 15 s without use, provided that another voter has the data.
     pub fn make_snapshot(&self, group: GroupId) {
         if self
             .inner
@@ -339,8 +340,8 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Asks a group to make its state durable, and to keep at most `kept` applied entries in its log. Entries that a live peer
-    /// still needs are also kept, up to the node's limit for such entries. A group that is moving to another shard ignores the
-    /// request.
+    /// still needs are also kept, up to the node's limit for such entries. The request is ignored if the group is moving to another
+    /// shard.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -357,7 +358,8 @@ impl<M: StateMachine> Host<M> {
         &self.inner.supervision
     }
 
-    /// Makes the replicas of these groups behave as on a full disk, from the next tick on. Each call replaces the previous set.
+    /// Makes the replicas of these groups treat new entries as on a full disk, from the next tick on. Each call replaces the
+    /// previous set.
     #[doc(hidden)]
     pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
         for tick_tasks in &self.inner.tick_tasks {
@@ -376,7 +378,8 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Deletes a replica that was kept until its data had been exported to a file. See [`Shard::discard_exported`].
+    /// Reports that a replica's data has been exported to a file. A replica that waited for that export is then deleted, or follows
+    /// its group again. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
@@ -398,9 +401,9 @@ impl<M: StateMachine> Host<M> {
         self.inner.busy_times.iter().map(BusyTime::total).collect()
     }
 
-    /// Compacts a group's log up to `index`, but no further than the local state is durable, either in a snapshot
-    /// ([`Host::make_snapshot`]) or in the state machine itself. A peer that needs a compacted entry is sent a snapshot. The
-    /// outcome appears in the group's status and events.
+    /// Compacts a group's log up to `index`. The compaction stops earlier if the local state is not durable up to `index`, either in
+    /// a snapshot ([`Host::make_snapshot`]) or in the state machine itself. A peer that needs a compacted entry is sent a snapshot.
+    /// The outcome appears in the group's status and events.
     pub fn compact(&self, group: GroupId, index: Index) {
         if self
             .inner
@@ -495,10 +498,11 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Executes the effects of a turn, and returns the appends that the transport dropped.
+    /// Executes the effects of a turn: its log write, messages, tasks, events and responses. Returns the appends that the transport
+    /// dropped.
     ///
     /// The order matters. The log write comes first, so that everything sent is at least queued for the disk. Events come
-    /// before responses, so that a client that is told "the group is not here" can already find out where it is.
+    /// before responses, so that a client whose request is refused because the group has left this node can already see that event.
     fn execute_effects(
         &self,
         shard_id: usize,
@@ -510,7 +514,7 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.on_fatal_error(&error);
-            // Only the messages that wake idle peers are still sent. They depend on no durable state.
+            // Only the messages that end an idle peer's pause of its election timer are still sent. They depend on no durable state.
             effects
                 .send
                 .retain(|envelope| envelope.message.is_wake_up_call());
@@ -526,12 +530,13 @@ impl<M: StateMachine> Inner<M> {
         for (group, peers) in effects.peers {
             self.addresses.set(group, peers, &**transport);
         }
-        // These nodes are in no membership yet, for example because they are asking to join.
+        // The transport must also reach nodes that are in no membership yet, for example because they are asking to join.
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // A node that has lost its data asks to replace the member that has its id. That member might still be running. The
-        // request is therefore dropped until the transport has found no such process (a "twin") at the member's address.
+        // A node that has lost its data sends a join request to replace the member that has its id. That member might still be
+        // running, as a "twin" of this node. The request is therefore dropped until the transport has found no twin at the member's
+        // address. `is_join_requested` is true if an operator has told this node to join.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
             address_to_check.is_none_or(|(address, is_join_requested)| {
@@ -548,7 +553,8 @@ impl<M: StateMachine> Inner<M> {
         for envelope in effects.send_snapshots {
             transport.send_snapshot(envelope);
         }
-        // A small batch of committed entries is returned instead of queued. This thread applies it after sending the responses.
+        // Committed entries are queued for the shard's apply thread. A small batch is returned instead, and this thread applies it
+        // after sending the responses.
         let inline_apply_tasks = self.queue_apply_tasks(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
@@ -563,6 +569,7 @@ impl<M: StateMachine> Inner<M> {
         if !effects.events.is_empty() {
             self.publish_events(effects.events);
         }
+        // The responses: failed proposals, read indexes, and the results of administrative requests.
         for (waiter, error) in effects.refused {
             drop(waiter.response.send(Err(error)));
         }
@@ -612,7 +619,7 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.moved.inc();
     }
 
-    /// Handles a fatal error of the log or the state machine: the node serves nothing until it is restarted.
+    /// Handles a fatal error of the log or the state machine by *fencing* the node: it serves nothing until it is restarted.
     fn on_fatal_error(&self, error: &LogError) {
         self.metrics.fenced.set(1);
         self.broadcast(|| ShardInput::Fence(error.clone()));

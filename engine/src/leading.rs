@@ -1,5 +1,5 @@
 //! Tracks the groups that this node leads. A state machine needs this for commands that a timer triggers, such as the expiry of a
-//! lease, because only the leader should propose them.
+//! client's lease, because only the leader should propose them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::types::{GroupId, NodeId};
 pub struct Leading(Mutex<BTreeMap<GroupId, Instant>>);
 
 impl Leading {
-    /// Returns how long this node has led the group, as far as it knows, or `None` if it is not the leader.
+    /// Returns how long this node has led the group, or `None` if it is not the leader. A deposed leader may not know that yet.
     pub fn time(&self, group: GroupId) -> Option<Duration> {
         self.0.lock().get(&group).map(Instant::elapsed)
     }
@@ -25,14 +25,14 @@ impl Leading {
         self.0.lock().get(&group).copied()
     }
 
-    /// Resets the start of every leadership to the current time, which restarts all timeouts that are measured from it. Call this
-    /// after a period in which clients could not reach this node.
+    /// Resets the start of every leadership to the current time. Call this after a period in which clients could not reach this
+    /// node. A state machine that measures timeouts from the start of the leadership then gives those clients a full timeout again.
     pub fn begin_anew(&self) {
         let now = Instant::now();
         self.0.lock().values_mut().for_each(|since| *since = now);
     }
 
-    /// Updates the leaderships from the events of this node's groups.
+    /// Updates the leaderships from the events of this node's groups. `node` is this node's id.
     pub(crate) fn on_events(&self, events: &[GroupEvent], node: NodeId) {
         for event in events {
             match event {

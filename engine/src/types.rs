@@ -3,6 +3,7 @@
 use std::fmt;
 use std::num::NonZeroU32;
 
+/// Defines a `u64` newtype that counts from 1.
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -43,8 +44,8 @@ number! {
     Index
 }
 
-/// A reading of a node's monotonic clock, in thousandths of a tick since an arbitrary origin. The clock keeps running while the
-/// process is suspended. Zero means that no clock was read.
+/// A reading of a node's monotonic clock, in thousandths of a tick since an arbitrary origin. A tick is the unit of the Raft timers.
+/// The clock keeps running while the process is suspended. Zero means that no clock was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(pub u64);
 

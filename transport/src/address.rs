@@ -1,9 +1,12 @@
 //! The known addresses of one peer, and the order in which they are dialled.
 //!
+//! An address has one of two sources. It is *named* if the membership of a group lists it. It is *introduced* if the peer has sent
+//! it in an introduction, a message that asks this node to dial the sender.
+//!
 //! ```text
-//! kind        source                                    order        removed
-//! named       the memberships of this node's groups     round robin  when no membership has the address
-//! introduced  a message from the peer (unverified)      first        after one failure
+//! kind        order        removed
+//! named       round robin  when no membership of this node's groups lists the address
+//! introduced  first        after one failure
 //! ```
 //! An address is unverified until the peer has responded there: a group may be created with a wrong address, and any node can
 //! send an introduction. The list therefore keeps all addresses, and moves to the next one after each failure. A new address
@@ -42,7 +45,8 @@ impl Addresses {
         self.named.is_empty() && self.introduced.is_some()
     }
 
-    /// Replaces the named addresses. A new address is tried next. If there is none, the current address stays next.
+    /// Replaces the named addresses. The first address that was not named before is tried next. If no address is new, the current
+    /// one stays next.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.named.contains(address);
         let new = addresses.iter().position(is_new);
@@ -54,6 +58,7 @@ impl Addresses {
         };
         self.next = new.or_else(same).unwrap_or(0);
         self.named = addresses;
+        // The introduced address may be among the named ones now.
         if let Some(introduced) = self.introduced.take() {
             self.introduce(introduced);
         }
@@ -69,6 +74,7 @@ impl Addresses {
 
     /// Records that the peer did not respond at `address`, and moves to the next address.
     pub fn on_failure(&mut self, address: &PeerAddress) {
+        // An introduced address is discarded. A named one is only skipped.
         if self.introduced.take_if(|known| known == address).is_none()
             && self.named.get(self.next) == Some(address)
         {

@@ -1,17 +1,21 @@
 //! Introductions: a node sends its address to a peer that must dial it.
 //!
-//! In each pair of nodes, the lower id dials the connection for messages. That rule alone fails if only the higher id knows the
-//! other's address: 1. node 7 wants to join the group of nodes 1 to 3, and has their addresses; 2. they would learn its address
-//! from the membership change; 3. node 7's request for this change never arrives, because no node dials it.
+//! Two nodes share one connection for Raft messages, their *link*. The node with the lower id dials it. That rule alone fails if
+//! only the node with the higher id knows the other's address:
+//!
+//! 1. Node 7 wants to join the group of nodes 1 to 3, and has their addresses.
+//! 2. They would learn its address from the membership change.
+//! 3. Node 7's request for this change never arrives, because no node dials node 7.
 //!
 //! A node with a higher id that restarts on a new address has the same problem. A disconnected node therefore dials each peer
-//! with a lower id, sends its own address, and waits to be dialled. A *hello* is the first message of the handshake:
+//! with a lower id, sends its own address, and waits to be dialled. A *hello* is each end's first message on a connection, and
+//! states the kind of the connection:
 //!
 //! ```text
 //! higher id                                lower id
 //!   hello (kind 3: introduction)       ─▶
 //!                                      ◀─  hello
-//!   u16 port | u16 host bytes
+//!   u16 port | u16 host length
 //!   | host, UTF-8 | u32 crc32          ─▶  learns the address
 //!                                      ◀─  closes
 //!                                      ◀─  dials the address: hello (kind 1: messages)
@@ -20,8 +24,8 @@
 //! The address is not sent to a peer with minor protocol version 0, which cannot decode it.
 //!
 //! Invariants:
-//! - An introduction never ends a connection.
-//! - A failed introduction does not count as a connection failure. It is retried with backoff until the lower id has dialled.
+//! - An introduction never ends an existing link.
+//! - A failed introduction does not count as a failure of the link. It is retried with backoff until the peer has dialled.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -36,6 +40,7 @@ use crate::error::Error;
 use crate::handshake;
 use crate::link::{Common, Link};
 
+/// The size of the port and the host's length, which precede the host.
 const HEADER_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
 
@@ -48,7 +53,7 @@ pub async fn introduce_forever(link: &Link) {
     loop {
         link.disconnected().await;
         let mut backoff = config.backoff();
-        // The lower id usually dials again soon without an introduction.
+        // The peer usually dials again soon without an introduction.
         let mut is_connected =
             wait_for_connection(link, tokio::time::sleep(config.introduce_after)).await;
         while !is_connected {

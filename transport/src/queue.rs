@@ -4,21 +4,25 @@
 //! control  heartbeats, votes, acknowledgements, reads, membership   small, and sent first
 //! data     appends, snapshots for witnesses, forwarded proposals    fills the rest of a frame
 //! ```
-//! The control lane keeps its order, and overtakes the data lane. The writer takes about one frame at a time, so a slow link
-//! delays a heartbeat by at most one frame. Otherwise: 1. eight groups catch up, and 64 MiB of appends are queued; 2. a link of
-//! 100 Mbit/s needs 5 s for them; 3. the heartbeats behind them arrive too late, and every group that this node leads elects
-//! another leader.
+//! The writer takes about one *frame* (a batch of messages) from the queue at a time. The control lane keeps its order, and
+//! overtakes the data lane, so a slow link delays a heartbeat by at most one frame. With a single lane:
+//!
+//! 1. Eight groups catch up, and 64 MiB of appends are queued.
+//! 2. A link of 100 Mbit/s needs 5 s for them.
+//! 3. The heartbeats behind them arrive too late, and every group that this node leads elects another leader.
 //!
 //! An idle group can *quiesce*: it stops its heartbeats and election timers. A *wake-up call* is the message that ends this state,
-//! and it is sent only once. A full control lane therefore still accepts one wake-up call of each group. Otherwise: 1. a leader
-//! quiesces its followers; 2. it steps down while the lane to one of them is full; 3. that follower stays quiesced, although the
-//! group has no leader.
+//! and it is sent only once. A full control lane therefore still accepts one wake-up call of each group. Otherwise:
+//!
+//! 1. A leader quiesces its followers.
+//! 2. It steps down while the lane to one of them is full, and the wake-up call is dropped.
+//! 3. That follower stays quiesced, although the group has no leader.
 //!
 //! Raft tolerates reordered messages as it tolerates lost ones. The appends of a group still keep their order, because a follower
 //! rejects an append that overtakes another, and the leader then resends both.
 //!
-//! A group with a large message gets a separate queue, its *backlog*. Backlogs are served round robin after the data of all other
-//! groups, so a small append waits for at most one large message.
+//! Within the data lane, a group with a large message gets a separate queue, its *backlog*. Backlogs are served round robin after
+//! the small messages of all other groups, so a small append waits for at most one large message.
 
 mod lane;
 
@@ -40,6 +44,7 @@ const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub struct Queue {
     control: Fifo,
+    /// The small messages of the data lane. The rest of that lane is in `backlogs`.
     data: Fifo,
     backlogs: Backlogs,
     /// The groups whose wake-up call was accepted beyond the control lane's limit. The set is cleared when a message fits again.
@@ -64,8 +69,8 @@ struct Fifo {
 #[derive(Debug, Default)]
 struct Backlogs {
     by_group: BTreeMap<GroupId, Fifo>,
-    /// The round-robin order of the groups. Each group has the value that the data lane's `taken` must reach before its backlog
-    /// may start, because the group's earlier small messages must be sent first.
+    /// The round-robin order of the groups, each with its `start_at`. A backlog may start only when that many small messages have
+    /// been taken from [`Queue::data`], because the group's earlier small messages must be sent first.
     turns: VecDeque<(GroupId, u64)>,
     bytes: usize,
     /// Whether the last frame skipped the backlogs in favour of small appends.
@@ -82,6 +87,8 @@ impl Backlogs {
         self.bytes += bytes;
     }
 
+    /// Takes the next group's oldest message, unless that backlog may not start yet. `small_taken` is the number of small messages
+    /// that have been taken so far. Returns the message and its size.
     fn pop(&mut self, small_taken: u64) -> Option<(Item, usize)> {
         let &(group, start_at) = self.turns.front().filter(|turn| turn.1 <= small_taken)?;
         self.turns.pop_front();
@@ -157,6 +164,7 @@ impl Queue {
         taken
     }
 
+    /// Like [`Self::take`], but appends the messages to `taken`.
     pub(crate) fn take_into(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) {
         let mut total = 0;
         while total < frame_bytes
@@ -165,7 +173,7 @@ impl Queue {
             total += bytes;
             taken.push(item);
         }
-        let (before, mut fits) = (self.data.taken, true);
+        let (small_taken_before, mut fits) = (self.data.taken, true);
         while fits && let Some((item, bytes)) = self.data.pop() {
             total += bytes;
             taken.push(item);
@@ -175,8 +183,9 @@ impl Queue {
         // A frame is delivered only when it has arrived completely, so a large message delays the small appends in its frame. While
         // small appends flow, every second frame therefore skips the backlogs.
         let backlogs = &mut self.backlogs;
-        backlogs.skipped_last_frame =
-            backlogs.bytes > 0 && self.data.taken > before && !backlogs.skipped_last_frame;
+        backlogs.skipped_last_frame = backlogs.bytes > 0
+            && self.data.taken > small_taken_before
+            && !backlogs.skipped_last_frame;
         let mut total = 0;
         while !backlogs.skipped_last_frame
             && total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)

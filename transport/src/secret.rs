@@ -7,7 +7,7 @@
 //!   32 random bytes | proof of 32 bytes  ─▶   verifies the proof before it sends or accepts anything else
 //!   verifies the proof                   ◀─   proof of 32 bytes
 //! ```
-//! The *hello* is the first message of each end, and states its node id.
+//! The *hello* is the first message of each end, and states its node id. The random bytes are that end's nonce.
 //!
 //! A proof is an HMAC-SHA-256 that is keyed with the secret. It covers the prover's role, both hellos and both ends' random bytes.
 //! It therefore cannot be replayed on another connection, in the other direction or for another node. The dialler sends its proof

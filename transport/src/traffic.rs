@@ -1,4 +1,4 @@
-//! Counts the traffic of individual groups by peer. A group is counted only after a caller has requested its counters.
+//! Counts the traffic of individual groups by peer. A group is counted only from the first call of [`Traffic::of`] for it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 
 use crate::codec::weight;
 
-/// The traffic counters of all requested groups.
+/// The traffic counters of all groups that are being counted.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Whether any counters were ever requested. Until then, `count` does not take the lock.
+    /// Whether [`Self::of`] was ever called. Until then, `count` does not take the lock.
     is_used: AtomicBool,
     groups: Mutex<HashMap<GroupId, GroupTraffic>>,
 }
@@ -32,12 +32,13 @@ pub struct PeerTraffic {
     pub sent_bytes: u64,
     /// Bytes that have arrived.
     pub received_bytes: u64,
-    /// Messages for which there was no connection.
+    /// The number of messages that were dropped because there was no connection.
     pub unsent: u64,
 }
 
 impl Traffic {
-    /// Returns a group's traffic with these peers. A peer is counted from the first call that includes it until a call omits it.
+    /// Returns a group's traffic with these peers, and makes them the only peers that are counted for the group. A peer is thus
+    /// counted from the first call that includes it until a call omits it.
     pub fn of(&self, group: GroupId, peers: &[NodeId]) -> BTreeMap<NodeId, PeerTraffic> {
         self.is_used.store(true, Ordering::Relaxed);
         let mut groups = self.groups.lock();
@@ -80,7 +81,7 @@ impl Traffic {
         }
     }
 
-    /// Calls `add` for each message whose group and peer are counted. It passes their counters and the message's estimated size.
+    /// Calls `add(counters, message_bytes)` for each message, if its group and `peer` are counted. The size is an estimate.
     pub(crate) fn count(
         &self,
         peer: NodeId,

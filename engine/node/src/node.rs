@@ -1,4 +1,4 @@
-//! A node in this process: its log, snapshots, connections and groups.
+//! [`Node`], the simplest way to embed the engine: it combines a log, snapshots, connections and Raft groups in this process.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use crate::memory::{InMemory, State};
 
 /// The time for which a stopping node waits for its leadership transfers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a request, in election timeouts. It covers the wait for a leader and for the result.
+/// The timeout of a request, as a number of election timeouts. It covers the wait for a leader and for the result.
 const REQUEST_TIMEOUT_ELECTIONS: u32 = 5;
 
 /// Why a node does not start.
@@ -33,7 +33,7 @@ pub enum StartError {
     /// The node id is 0. Ids start at 1.
     #[error("a node's id is 1 or more")]
     Id,
-    /// The node listens on a wildcard address, and has no [advertised](Builder::advertise) one.
+    /// The node listens on a wildcard address, such as 0.0.0.0, and has no [advertised](Builder::advertise) address.
     #[error("a node that listens at {0} has to say where it is reached: Builder::advertise")]
     Everywhere(String),
     /// Other machines can reach the address, but the node has neither certificates nor [`Builder::trust_network`].
@@ -139,7 +139,7 @@ impl ConnectionSink for NullSink {
 }
 
 impl Builder {
-    /// Sets the Raft address, as `HOST:PORT`. Port 0 selects a free port. The default is 127.0.0.1:0.
+    /// Sets the address on which the node listens for peers, as `HOST:PORT`. Port 0 selects a free port. The default is 127.0.0.1:0.
     ///
     /// An address that other machines can reach requires [certificates](Self::authenticate) or [`Self::trust_network`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
@@ -160,8 +160,8 @@ impl Builder {
         self
     }
 
-    /// Accepts peers from other machines without certificates. Without a secret, any host that reaches the port can read
-    /// and change all data.
+    /// Accepts peers from other machines without certificates. Unless a [shared secret](Self::authenticate) is set, any machine that
+    /// reaches the port can then read and change all data.
     pub fn trust_network(mut self) -> Self {
         self.trusts_network = true;
         self
@@ -230,6 +230,7 @@ impl Builder {
         };
         let mut config = Config::new(node);
         (self.configure_engine)(&mut config);
+        // The caller's changes must not override the node's id, or its incarnation (the random id of its data directory).
         (config.node, config.incarnation) = (node, log.incarnation());
         let election_timeout = config.tick * config.limits.election_ticks;
         let parts = Parts {
@@ -274,6 +275,7 @@ pub struct Node<M: StateMachine> {
     request_timeout: Duration,
 }
 
+// `builder` does not depend on the state machine. It is defined for one arbitrary type, so that callers need no type argument.
 impl Node<InMemory<()>> {
     /// Returns a builder for the node with this id. Each node needs a data directory of its own.
     pub fn builder(id: u32, dir: impl AsRef<Path>) -> Builder {
@@ -303,11 +305,11 @@ impl<M: StateMachine> Node<M> {
     /// The call has no effect if this node already has the group, whatever its members are. A service can therefore
     /// repeat it at each start.
     ///
-    /// On a node that has lost its data directory, this call rejoins the group once the other voters have a quorum. Reads on that
-    /// node fail until it is a voter again.
+    /// On a *wiped* node, which has lost its data directory, this call rejoins the group once the other voters have a quorum. Reads
+    /// on that node fail until it is a voter again.
     ///
-    /// Acknowledged commands can be lost if a majority of `members` consists of wiped nodes. A member that has been absent since
-    /// those nodes were added counts towards that majority, because it cannot detect that they were wiped.
+    /// Acknowledged commands can be lost if wiped nodes are a majority of `members`. A member that has been absent since the wiped
+    /// nodes were added to the group counts towards that majority too, because it cannot detect that they were wiped.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
@@ -383,7 +385,8 @@ impl<M: StateMachine> Node<M> {
     /// The call waits for a quorum without a time limit, so wrap it in a timeout.
     ///
     /// # Errors
-    /// The node is not a member, or has stopped serving. The last voter with data cannot leave while the group has other members.
+    /// The node is not a member, or has stopped serving. The last voter that stores data cannot leave while the group has other
+    /// members, such as learners.
     pub async fn leave(&self, group: u32) -> Result<(), LeaveError> {
         self.host.leave(GroupId(group)).await
     }
@@ -438,8 +441,8 @@ impl<M: StateMachine> Node<M> {
         &self.log
     }
 
-    /// Transfers this node's leaderships for at most 5 s, stops all groups, and closes the data directory. Later requests
-    /// are refused.
+    /// Transfers this node's leaderships to other nodes, and waits for at most 5 s for that. Then stops all groups, and closes the
+    /// data directory. Later requests are refused.
     ///
     /// # Errors
     /// The state machine could not flush its state. The next start applies the missing commands from the log.
@@ -455,6 +458,7 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
+/// The methods for [`InMemory`], the state machine that keeps one [`State`] in memory for each group.
 impl<S: State> Node<InMemory<S>> {
     /// Proposes a command as [`Self::propose`] does, and returns the output of [`State::apply`].
     ///

@@ -3,24 +3,26 @@
 //! `Message` cannot gain variants: it was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Newer
 //! messages therefore reuse existing variants, in ways that an earlier release ignores or refuses.
 //!
-//! Two exchanges are disguised in this way. A *history* request checks that two replicas' logs have the same origin. A *barrier*
-//! request asks for a committed index, which a joining replica needs before it may vote. Each request has a random nonce, which
-//! identifies its response.
+//! The first two exchanges in the table below need a nonce, a random number in the request that identifies the response:
 //!
-//! | `Rpc` | Released form | Effect on an earlier release |
+//! - A *history* request asks for a summary of the receiver's log, to check that two replicas' logs have the same origin.
+//! - A *barrier* request asks for a committed index, which a joining replica needs before it may vote.
+//!
+//! | `Rpc` | Sent as this `Message` | What a receiver of an earlier release does |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
-//! | `HistoryUnsupported` | That refusal, which repeats the nonce | |
-//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the history in an [optional field](super::notes) | It skips that field, and ignores a membership that lists its node. |
-//! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request | A leader confirms the read with a quorum. |
-//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | |
-//! | `WakeUp`, `MembershipRequest` | `AmIMember` | It wakes, and responds only to a non-member. |
+//! | `HistoryUnsupported` | That refusal, which repeats the nonce | It only sends this message. |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the summary in an [optional field](super::notes) | It skips that field, and ignores a membership that lists its node. |
+//! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | A leader confirms the read with a quorum. |
+//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It only sends this message. |
+//! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
 //! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
 //! | `Join` without a barrier | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
-//! The messages of one row are indistinguishable on arrival, so the core handles them alike.
-//! [`Rpc`] documents the purpose of each.
+//! The messages of one row share a wire form, so `decode` cannot tell which of them was sent. It returns `MembershipRequest` for
+//! `WakeUp`, `LeadershipRequest` for `LeadershipOffer`, and an `AppendEntriesResponse` for `StaleTerm`. For `Removed`, it chooses
+//! by the presence of the summary. The core's handlers cover each meaning. [`Rpc`] documents the purpose of each message.
 
 use std::sync::Arc;
 
@@ -33,7 +35,8 @@ use crate::types::{Index, Term};
 /// The nonces by which a replica recognises the responses to its own requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nonces {
-    /// The nonce of history requests. It is `None` if either node has no data directory id. Such nodes compare no histories.
+    /// The nonce of history requests. It is `None` if this node or the sender has no incarnation (the random id of a data
+    /// directory). Such nodes compare no histories.
     pub history: Option<u64>,
     /// The nonce of barrier requests. It is `None` unless the replica is joining, or must rejoin because it may have lost data.
     pub barrier: Option<u64>,
@@ -130,8 +133,8 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
     Incoming { sender, rpc }
 }
 
-/// Returns the wire form of a message, and the term for its envelope. `queued` has the sender's pending messages, whose memory
-/// the result may share.
+/// Returns the wire form of a message, and the term for its envelope. `queued` has the messages that the sender has already queued.
+/// The result may share its membership with one of them (see `encode_report`).
 #[inline]
 pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
     let message = match rpc {
@@ -222,7 +225,8 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // The highest configuration index makes an earlier release respond, whichever data directory the sender has.
+        // `configuration` is the index of the candidate's last applied configuration change. The highest possible value makes an
+        // earlier release respond, whichever incarnation the sender has.
         configuration: Index(u64::MAX),
     })
 }
@@ -284,8 +288,8 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message may be the only one that wakes a quiesced replica, which is idle and runs no election timer.
-    /// A transport may drop it only by closing the connection.
+    /// Whether the message can wake a quiesced replica, which is idle and runs no election timer. No second such message may follow,
+    /// so a transport may drop this one only by closing the connection.
     #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {
         matches!(self, Self::AmIMember)

@@ -1,5 +1,5 @@
-//! Proposals and read index requests. Each enters the mailbox of its shard (the event loop that runs its group) at once, and
-//! returns a future for its response.
+//! Proposals and read index requests. Each call puts its request at once into the mailbox of the group's shard (the event loop that
+//! runs the group), and returns a future for the response.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl<O> Client<O> {
 ///
 /// The request is submitted when this value is created, even if it is never polled. One task can therefore have many requests
 /// in flight, and proposals made at a group's leader are logged in the order of the calls. Proposals that a follower forwards
-/// may be lost, and may be reordered while the leader moves to another shard.
+/// may be lost. They may also be reordered while the leader's node moves the group to another of its shards.
 #[derive(Debug)]
 #[must_use = "what became of the request is told here"]
 pub struct Pending<T, E> {
@@ -61,7 +61,7 @@ impl<T, E> Pending<T, E> {
         }
     }
 
-    /// Creates a future that returns `stopped` if the host stops without a response.
+    /// Creates a future that returns the error `stopped` if the engine stops without a response.
     pub(super) fn new(
         response: oneshot::Receiver<Result<T, E>>,
         stopped: E,
@@ -189,16 +189,18 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Puts a request into the mailbox of its shard. Fails with `stopped` if the mailbox is closed.
+    /// Puts a request into the mailbox of its shard. Fails with `stopped` if the mailbox is closed, and with `Busy` if it is full.
     pub(super) fn push_request<E: From<Refusal>>(
         &self,
         group: GroupId,
         input: ShardInput<Proposal<M>, Read>,
         stopped: E,
     ) -> Result<(), E> {
+        // The mailbox limits bytes too, although the memory budget already does. A dropped future releases its share of that
+        // budget, but its proposal still uses memory here.
         let limit = Weight {
             count: self.config.inbox_requests,
-            bytes: self.config.queue_bytes, // a dropped future releases its `Charge`, but its proposal still uses memory here
+            bytes: self.config.queue_bytes,
         };
         let bytes = match &input {
             ShardInput::Propose(_, command, _) => command.len(),

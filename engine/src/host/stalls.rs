@@ -1,5 +1,7 @@
-//! Detects a stalled ("stuck") disk. At every tick, each shard checks how long its log writes and its calls of the state machine
-//! are taking. A shard is an event loop that runs many groups.
+//! Detects a disk that is stalled or slow. "Stuck" in a name means stalled.
+//!
+//! A *shard* is an event loop that runs many groups. At every tick, each shard checks how long its log writes and its calls of the
+//! state machine are taking. The host (the node's engine) is stalled while any of its shards is.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -30,11 +32,12 @@ pub(super) struct StallState {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Whether the disk is stalled: a recent log write took an election timeout, or the current call of the state machine has
-    /// taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
+    /// Whether the disk is stalled: a recent log write took an election timeout (at least 1 s), or the current call of the state
+    /// machine has taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
     pub fn is_stuck(&self) -> bool {
         let inner = &self.inner;
         // A shard may apply entries inline, on its own thread. If it hangs there, it does not tick and cannot report its stall.
+        // The apply stages, which make each shard's calls of the state machine, are therefore checked here too.
         inner.stalled_shards.load(Ordering::Relaxed) > 0
             || (inner.parts.machine.applies_inline()
                 && inner

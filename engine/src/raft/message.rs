@@ -1,7 +1,9 @@
 //! The public form of the messages between a group's replicas, as the transport carries them.
 //!
 //! The variants cover the RPCs of the Raft paper and thesis, forwarded client requests, and joining and removal. Requests and
-//! responses are separate one-way messages. The core converts each message to its private form in `rpc.rs`.
+//! responses are separate one-way messages. The Raft core converts each message to its private form in `rpc.rs`.
+//!
+//! [`Message`] cannot gain variants without breaking earlier releases, so some variants have several uses.
 
 use std::sync::Arc;
 
@@ -52,7 +54,7 @@ pub enum Message {
     RequestVoteResponse {
         /// Whether the sender has granted its vote.
         granted: bool,
-        /// The last index in the request, which identifies the log that the vote is for. Without it:
+        /// The last index in the request, which identifies the log that the vote is for. Without this field:
         ///
         /// 1. A candidate requests votes before its own write is durable, and a voter grants one.
         /// 2. The candidate crashes, and loses its term and the tail of its log.
@@ -109,8 +111,8 @@ pub enum Message {
         /// The voter that should lead.
         to: NodeId,
     },
-    /// Spreads the leaders of many groups over the nodes. From a follower, it asks the leader for a transfer. From the leader, it
-    /// offers a transfer to the receiver. See [`super::extensions::placement`].
+    /// A request or an offer of a leadership transfer, which spreads the leaders of many groups over the nodes. A follower sends it
+    /// to request the leadership. The leader sends it to offer the leadership. See [`super::extensions::placement`].
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
@@ -147,8 +149,9 @@ pub enum Message {
         /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Asks whether the sender is still a member. It also ends the pause after a [`Message::Rest`].
-    /// See [`super::extensions::removal`].
+    /// Asks whether the sender is still a member. See [`super::extensions::removal`].
+    ///
+    /// This variant has a second use: it wakes an idle receiver, which ends the pause after a [`Message::Rest`].
     AmIMember,
     /// Informs the receiver that it is no longer a member, in response to [`Message::AmIMember`]. The reported membership is
     /// durable before it is sent.
@@ -172,7 +175,7 @@ pub enum Message {
 pub struct JoinRequest {
     /// The node that wants to join.
     pub node: NodeId,
-    /// The id of that node's data directory, or 0 if incarnations are not checked.
+    /// That node's incarnation (the random id of its data directory), or 0 if incarnations are not checked.
     pub incarnation: u64,
     /// The requested role, and the node's address.
     pub member: Member,
@@ -238,12 +241,13 @@ impl Message {
         }
     }
 
-    /// Returns the size of the message's variable parts: commands, entries and members. Queue limits count this size.
+    /// Returns the size of the message's variable parts: commands, entries and members. The limits of message queues count this size.
     pub fn payload_bytes(&self) -> usize {
-        /// The memory that one member uses, excluding its host name.
+        /// The memory that is counted for one member, excluding its host name, and for each further record about a member.
         const MEMBER_BYTES: usize = 64;
         let address_bytes = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
         let membership_bytes = |membership: &Membership| {
+            // A membership may record two more items for each member: its incarnation, and the command format that it supports.
             let records = membership.incarnations.len() + membership.formats.known.len();
             let addresses = membership.addresses().map(|(_, at)| address_bytes(at));
             records * MEMBER_BYTES + addresses.sum::<usize>()
@@ -324,8 +328,8 @@ pub struct VoteRequest {
     pub last_term: Term,
     /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
-    /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped compares it with its
-    /// own, to decide whether it may vote. See [`super::extensions::incarnation`].
+    /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped compares it with the
+    /// index of its own configuration, to decide whether it may vote. See [`super::extensions::incarnation`].
     pub configuration: Index,
 }
 
@@ -354,7 +358,7 @@ pub enum AppendResponse {
         /// The last durable index at which the follower's log matches the leader's.
         last: Index,
     },
-    /// The follower needs a snapshot, whatever its log holds. It is joining, or its state is lost or damaged.
+    /// The follower needs a snapshot, whatever its log holds. It is joining, or the data of its state machine is lost or damaged.
     StateMissing {
         /// The index that the snapshot must cover. Zero means that the follower has no log either.
         from: Index,

@@ -6,7 +6,7 @@
 //! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` after a rejection, a lost connection or a full disk |
 //! | `Snapshot` | Only the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` if the log suffices again |
 //!
-//! A peer enters `Snapshot` when it needs compacted entries, or has lost its state.
+//! A peer enters `Snapshot` when it needs compacted entries, or lacks the data of its state machine ("its state is missing").
 
 use std::ops::RangeInclusive;
 
@@ -32,8 +32,9 @@ pub enum Wanted {
     #[default]
     Nothing,
     /// An append, if the peer lacks entries.
+    /// An append, but only if the peer lacks entries.
     Entries,
-    /// An append, even without entries. It carries the commit index, or probes the peer's log.
+    /// An append in any case, even without entries. An empty append carries the commit index, or probes the peer's log.
     Append,
 }
 
@@ -68,20 +69,20 @@ pub struct Progress {
     reachability: Reachability,
     /// The message that is scheduled for the peer.
     pub wanted: Wanted,
-    /// The index that a requested snapshot must cover. The peer has lost its state, although its log may be intact.
+    /// `Some(index)` if the peer has requested a snapshot that covers `index`. Its state is missing, although its log may be intact.
     pub state_missing: Option<Index>,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
-    /// Whether the peer's last response acknowledged index 0. A peer responds in that way when it has ignored a snapshot.
+    /// Whether the peer has ignored a snapshot since it last accepted entries. It shows that by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just ended. The transfer uses its own connection, so an older request for a snapshot may
-    /// still arrive.
+    /// Whether a snapshot transfer has just ended. The transfer uses its own connection, so a snapshot request that the peer has sent
+    /// before the end of the transfer may still arrive.
     expects_stale_request: bool,
     /// The backoff after failed snapshot transfers.
     pub snapshot_retry: Retry,
     /// The highest commit index that was sent to the peer.
     sent_commit: Index,
-    /// The highest index of a proposal that the peer has forwarded. Its client waits until the peer learns of that commit.
+    /// The highest index whose commit a client of the peer waits for, after the peer has forwarded that client's proposal or read.
     awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
@@ -137,7 +138,8 @@ pub struct Window {
 }
 
 impl Progress {
-    /// Returns a new leader's initial record of a peer: nothing has matched yet, and probing starts after `last` (Raft §5.3).
+    /// Returns a new leader's initial record of a peer. Nothing has matched yet, and probing starts after `last`, the leader's last
+    /// index (Raft §5.3).
     pub fn new(last: Index) -> Self {
         Self {
             matched: Index::ZERO,
@@ -161,8 +163,8 @@ impl Progress {
         }
     }
 
-    /// Returns the record of a newly added peer. It starts as active, so that check-quorum does not depose the leader before the
-    /// peer can respond.
+    /// Returns the record of a newly added peer. `last` is the leader's last index. The peer starts as active, so that the quorum
+    /// check does not depose the leader before the peer can respond.
     pub fn joined(last: Index) -> Self {
         Self {
             next: last.max(Index(1)),
@@ -176,8 +178,8 @@ impl Progress {
         Self { added_by, ..self }
     }
 
-    /// Whether the peer has stored the configuration change that added it. Until then, the responses may come from a replica that
-    /// was removed earlier from the same node, and is about to be deleted.
+    /// Whether the peer has stored the configuration change that added it. Until then, responses from its node may come from an
+    /// earlier replica, which was removed from the group and is about to be deleted.
     pub(super) fn holds_own_addition(&self) -> bool {
         self.matched > Index::ZERO && self.matched >= self.added_by
     }
@@ -230,8 +232,8 @@ impl Progress {
         has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
     }
 
-    /// Returns the index up to which the log can be compacted without harm to this peer. `None` means that the peer needs a
-    /// snapshot that is not being sent yet.
+    /// Returns the index after which this peer still needs the log. The log can be compacted up to that index without harm to the
+    /// peer. `None` means that the peer needs a snapshot that is not being sent yet.
     pub fn needed(&self) -> Option<Index> {
         match self.state {
             ProgressState::Snapshot(index) => Some(index),
@@ -241,7 +243,7 @@ impl Progress {
         }
     }
 
-    /// Whether the peer is receiving a snapshot, or would need one if the log began after `floor`.
+    /// Whether the peer is receiving a snapshot, has requested one, or would need one if the log were compacted up to `floor`.
     pub(crate) fn awaits_snapshot(&self, floor: Index) -> bool {
         matches!(self.state, ProgressState::Snapshot(_)) || self.needed() < Some(floor)
     }
@@ -300,7 +302,7 @@ impl Progress {
     }
 
     /// Whether the peer should be sent a newer commit index at once. That is the case if one of its clients waits for it, or if the
-    /// last one sent is below `urgent_commit`, which all peers must learn without delay.
+    /// last commit index sent to it is below `urgent_commit`. All peers must learn of commits up to that index without delay.
     pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.awaited_commit.max(urgent_commit)
     }
@@ -375,7 +377,8 @@ impl Progress {
         true
     }
 
-    /// Resumes sending to a peer that has proved alive. A new append detects whether a probe or a whole window was lost.
+    /// Resumes sending to a peer that has proved alive. `last` is the leader's last index. If a probe or a whole window was lost,
+    /// the peer's response to the append that is scheduled here reveals that.
     pub fn on_heartbeat_response(&mut self, last: Index) {
         self.paused = false;
         if self.matched < last || self.state == ProgressState::Probe {
@@ -411,7 +414,8 @@ impl Progress {
         self.reachability = Reachability::CutOff;
     }
 
-    /// Handles a request for a snapshot that covers `from`. It is ignored during a transfer, and the peer repeats it if necessary.
+    /// Handles the peer's request for a snapshot that covers index `from`. The request is ignored during a transfer, and the peer
+    /// repeats it if necessary.
     ///
     /// A `from` of zero means that the peer is a joining replica. It has no entries, even if an earlier replica on its node has
     /// acknowledged some.

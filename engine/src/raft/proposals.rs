@@ -117,8 +117,8 @@ impl Group {
         self.send_propose_response(from, first_request, count, Err(reason));
     }
 
-    /// Returns the total size of the proposals in a leader's log that are not applied yet, including committed ones. Returns 0 on
-    /// any other replica.
+    /// Returns the total size of the *unapplied* proposals in a leader's log. Despite the name, that includes committed ones.
+    /// Returns 0 on any other replica.
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
             Role::Leader(leader) => leader.reserved_bytes(),
@@ -150,9 +150,9 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// A change is normally refused unless `change.expected` equals the index of the current configuration. A peer's request for
-    /// its own removal may name a later index too. Such a peer may have lost its log, and then knows only a recent commit index
-    /// ([`super::extensions::quarantine`]).
+    /// A change that sets `change.expected` is normally refused unless that equals the index of the current configuration. A peer's
+    /// request for its own removal may name a later index too. Such a peer may have lost its log, and then knows only a recent
+    /// commit index ([`super::extensions::quarantine`]).
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -202,6 +202,7 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
+            // A joining replica has no log, and uses this index as `ConfChange::expected` if it asks for its own removal.
             self.lifecycle.record_leader_index_if_joining(index);
         }
         for offset in 0..u64::from(count) {
@@ -227,7 +228,8 @@ impl Group {
 
     /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
     ///
-    /// An operator can shrink a group that has lost its quorum to its `survivors`. No command is accepted during that recovery.
+    /// A leader accepts no commands while it leads a *quorum recovery*, in which an operator shrinks a group that has lost its quorum
+    /// to the remaining members. `leader.survivors` is set during such a recovery.
     pub(super) fn append_proposal(
         &mut self,
         kind: EntryKind,
@@ -254,7 +256,8 @@ impl Group {
             return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
         }
         if self.log.has_unscanned_entries() {
-            return Err(Refusal::NoLeader); // an entry from before the restart may remove this leader
+            // After a restart, the log is first scanned for configuration changes, because one of them may remove this leader.
+            return Err(Refusal::NoLeader);
         }
         // The proposal is refused if the unapplied proposals would exceed their size limit.
         leader.reserve_bytes(

@@ -3,7 +3,8 @@
 //! The public [`Message`](super::message::Message) is frozen for compatibility, so one of its variants may have several meanings.
 //! [`Rpc`] has one variant for each meaning. [`crate::compat::messages`] converts a message when it enters or leaves the core.
 //!
-//! The first four sections of [`Rpc`] are standard Raft. The last three are this engine's additions ([`super::extensions`]).
+//! [`Rpc`] begins with standard Raft: elections, replication, leadership transfers and forwarded requests. Its sections from
+//! "Quiescence" on are this engine's additions ([`super::extensions`]), as are `LeadershipRequest` and `LeadershipOffer`.
 
 use std::sync::Arc;
 
@@ -46,8 +47,10 @@ pub(crate) enum Rpc {
     },
     /// Asks for the receiver's vote (Raft §5.2).
     RequestVote(VoteRequest),
-    /// The response repeats the index and term of the candidate's last entry. A candidate requests votes before its own write is
-    /// durable. After a crash, it can therefore campaign in the same term with a shorter log, for which an old vote must not count.
+    /// The response repeats the index and term of the candidate's last entry, so that the vote counts only for that log.
+    ///
+    /// A candidate requests votes before its new term and its last entries are durable. After a crash, it can therefore campaign
+    /// in the same term with a shorter log, for which an old vote must not count.
     RequestVoteResponse {
         granted: bool,
         last_index: Index,
@@ -78,7 +81,8 @@ pub(crate) enum Rpc {
     HeartbeatResponse {
         read_round: u64,
     },
-    /// Replaces entries that the leader has compacted (Raft §7). It arrives when the snapshot's file is durable at the receiver.
+    /// Replaces entries that the leader has compacted (Raft §7). The transport delivers the message only when the snapshot's file is
+    /// durable at the receiver.
     InstallSnapshot {
         snapshot: Snapshot,
     },
@@ -90,7 +94,8 @@ pub(crate) enum Rpc {
     TransferLeadership {
         to: NodeId,
     },
-    /// Asks the leader for a transfer to the sender. The sender is the group's preferred leader, or accepts a `LeadershipOffer`.
+    /// Asks the leader for a transfer to the sender. The sender accepts a `LeadershipOffer`, or is the group's *preferred leader*:
+    /// the voter that should lead so that the leaders of many groups spread evenly over the nodes.
     LeadershipRequest,
     /// Offers a transfer to a voter, because the leader's node leads too many groups.
     LeadershipOffer,
@@ -132,8 +137,8 @@ pub(crate) enum Rpc {
     WakeUp,
 
     // Joining and removal
-    /// Asks for the group's commit index on behalf of a joining replica. Its log is empty, so it needs that index to recognise a
-    /// candidate that lacks committed entries. The index is called the replica's *barrier* ([`super::extensions::barrier`]).
+    /// Asks for the group's commit index. The sender is joining, and its log is empty. It needs that index to recognise a candidate
+    /// that lacks committed entries. The index is called the sender's *barrier* ([`super::extensions::barrier`]).
     BarrierRequest {
         /// A random number that the response repeats. The sender ignores responses to its requests from before a restart.
         nonce: u64,
@@ -174,7 +179,7 @@ pub(crate) enum Rpc {
     HistoryUnsupported,
 }
 
-/// The sender's membership and history, which the receiver compares with its own.
+/// The sender's membership and history (the summary of its log), which the receiver compares with its own.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
     /// The membership at the applied index.
@@ -222,7 +227,8 @@ impl Rpc {
         }
     }
 
-    /// Whether the message responds to a request of the receiver.
+    /// Whether the message is one of standard Raft's responses to a request of the receiver. The responses of this engine's
+    /// additions, such as `BarrierResponse`, do not count.
     pub fn is_response(&self) -> bool {
         matches!(
             self,

@@ -1,6 +1,6 @@
-//! Reads log entries that are no longer in memory, without blocking the shard's thread.
+//! Reads log entries that are no longer in memory, without blocking the shard (the event loop that runs many groups).
 //!
-//! A replica's Raft state machine, its **core**, may need such entries for a lagging peer, or to apply them:
+//! A replica's Raft logic, its **core**, may need such entries for a lagging peer, or to apply them:
 //!
 //! ```text
 //! the core needs entries ─▶ a Fetch is queued ─▶ TurnEffects::fetches ─▶ a reader thread calls Log::read
@@ -12,7 +12,9 @@
 //! 3. No heartbeat is sent meanwhile, so the followers of all groups start elections.
 //!
 //! Fetches wait in one FIFO queue, so no group starves. [`crate::config::Config::fetch_bytes`] limits the bytes in flight.
-//! A result is kept only until the shard next collects the core's output. The core must use it by then, or fetch it again.
+//!
+//! The shard collects the core's output (messages and entries to apply) after a result has arrived, and then drops the result.
+//! The core must use the entries for that output, or fetch them again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -32,12 +34,12 @@ pub struct Fetch {
     pub first: Index,
     /// The index of the last entry.
     pub last: Index,
-    /// The size limit of the result. At least one block is read, even if it is larger.
+    /// The size limit of the result. At least one block (a run of consecutive entries) is read, even if it is larger.
     pub max_bytes: usize,
     /// A sequence number, so that a late result is not mistaken for that of a newer request.
     number: u64,
-    /// The number of truncations and snapshot installations in the group's log so far. The result is stale once that number
-    /// changes.
+    /// How often the group's log had been truncated or replaced by a snapshot when the fetch was requested. The result is stale
+    /// once that count changes.
     rewrites: u64,
 }
 
@@ -84,6 +86,7 @@ pub(super) struct Fetches {
     shard: u32,
     /// The maximum number of bytes in flight.
     limit: usize,
+    /// The sum of `max_bytes` over the running fetches.
     bytes_in_flight: usize,
     /// The state of each fetch, by group and first index.
     states: BTreeMap<(GroupId, Index), State>,
@@ -137,7 +140,7 @@ impl Fetches {
         Ok(Vec::new())
     }
 
-    /// Stores a result until the shard next collects its group's output.
+    /// Stores a result until [`Self::drop_results`] is called for its group. A result that is no longer expected is dropped.
     pub(super) fn on_fetched(&mut self, fetched: Fetched) {
         let Fetch {
             group,

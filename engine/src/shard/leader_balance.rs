@@ -1,9 +1,14 @@
-//! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards of a node share one [`LeaderBalance`].
+//! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards (event loops) of a node share one
+//! [`LeaderBalance`].
 //!
 //! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
 //! the leaders unevenly distributed. Each node therefore has a **limit**, which is slightly above its fair share of leaderships.
 //! A node above its limit **offers** leaderships to other voters, in one **round** per election timeout. A voter that is below its
 //! own limit accepts an offer by requesting the leadership.
+//!
+//! A leadership is **unrequested** if it was transferred to this node without this node's request. An operator has moved it, or the
+//! former leader is shutting down or has a failing disk. An offer could undo that transfer, so such a leadership is not offered,
+//! and causes no offers of other groups.
 //!
 //! The transfers terminate, because a leadership moves only to a node below its limit, or to a preferred leader that never offers
 //! that group. Nodes that run an earlier release ignore offers, and make none.
@@ -15,11 +20,12 @@ use crate::types::{GroupId, NodeId};
 
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
-/// A node with fewer replicas than this has no limit.
+/// A node that could lead fewer groups than this has no limit.
 const MIN_REPLICAS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
-/// The maximum number of offers after an idle round, in which no count changed. It is low because each offer wakes its group.
+/// The maximum number of offers after an *idle round*, in which no group's [`LeadableGroup`] changed. It is low because each offer
+/// makes an idle group resume its heartbeats.
 const MAX_IDLE_OFFERS: usize = 4;
 /// After this many idle rounds in a row, only one round in this many makes offers.
 const IDLE_ROUNDS: u64 = 16;
@@ -33,8 +39,10 @@ pub(super) struct LeadableGroup {
     pub voters: u8,
     /// Whether this node is the group's preferred leader.
     pub is_preferred: bool,
+    /// Whether this node leads the group.
     pub leads: bool,
-    /// Whether an operator has transferred the leadership away. The node then takes no other group in its place.
+    /// Whether this node has transferred the leadership away for another reason than balancing, such as an operator's request.
+    /// The group then still counts towards the limit when the node requests a leadership, so no other group takes its place.
     pub has_transferred_leadership: bool,
 }
 
@@ -49,17 +57,17 @@ pub(super) struct LeaderBalance {
     preferred_count: usize,
     /// The number of groups that this node leads.
     led_count: usize,
-    /// The number of groups whose leadership an operator has transferred away from this node.
+    /// The number of groups with [`LeadableGroup::has_transferred_leadership`].
     transferred_away_count: usize,
     /// Requested leaderships, each with the round of its request.
     requests: BTreeMap<GroupId, u64>,
-    /// Leaderships that arrived without a request, each with the former leader. An operator has transferred them, or the
-    /// former leader is shutting down or has a failing disk. They are not offered, and do not cause offers of other groups.
+    /// Unrequested leaderships, each with the former leader.
     unrequested: BTreeMap<GroupId, NodeId>,
     /// This round's offers that no shard has taken yet.
     offers: Vec<GroupId>,
     /// The id of the group that was offered last. The next round continues after it.
     last_offered_group: u32,
+    /// The number of the current round.
     round: u64,
     /// The last round in which the counts, or the set of groups that may be offered, have changed.
     last_change_round: u64,
@@ -107,8 +115,8 @@ impl LeaderBalance {
 
     /// Records a request for the leadership of a group whose preferred leader is this node. Returns whether it may be sent.
     ///
-    /// The limit applies only if the node is the preferred leader of more groups than the limit. Otherwise the request is always
-    /// allowed, and the node offers other groups to compensate.
+    /// The limit applies to this request only if the node is the preferred leader of more groups than its limit allows. Otherwise
+    /// the request is always allowed, and the node offers other groups to compensate.
     pub(super) fn record_preferred_request(&mut self, group: GroupId) -> bool {
         if self.preferred_count > self.limit() {
             return self.record_request_if_below_limit(group);
@@ -124,13 +132,15 @@ impl LeaderBalance {
         }
     }
 
-    /// Allows offers of the unrequested leaderships that came from `node`. Called when `node` wants to lead again or has restarted.
+    /// Allows offers of the unrequested leaderships that came from `node`. Called when `node` wants to lead again, or when the
+    /// connection to it has ended, as in a restart.
     pub(super) fn allow_offers_from(&mut self, node: NodeId) {
         self.unrequested.retain(|_, from| *from != node);
         self.last_change_round = self.round;
     }
 
-    /// Allows offers of an unrequested leadership once the former leader is no longer a voter of the group.
+    /// Allows offers of this group's unrequested leadership if `is_voter(former_leader)` is false. The caller counts only voters
+    /// that may lead.
     pub(super) fn allow_offer_unless_voter(
         &mut self,
         group: GroupId,

@@ -1,8 +1,11 @@
-//! Queues the frequent inputs of a turn (one iteration of the shard's loop), and runs them grouped by replica.
+//! Queues the frequent inputs of a shard's replicas, and runs them grouped by replica.
 //!
-//! The state of thousands of groups does not fit into the CPU cache. Each replica therefore handles all its inputs together, and
-//! its effects (messages, writes and so on) are collected right afterwards. The inputs of one replica keep their order. Rare kinds
-//! of input bypass the queue. The shard runs the queue before each of them, so that they cannot overtake a queued input.
+//! A *shard* is an event loop that runs the replicas of many groups, and a *turn* is one iteration of that loop. A queued input is
+//! called a *step*.
+//!
+//! The state of thousands of groups does not fit into the CPU cache. Each replica therefore handles all its steps together, and
+//! its effects (messages, writes and so on) are collected right afterwards. The steps of one replica keep their order. Rare kinds
+//! of input bypass the queue. The shard runs the queue before each rare input, so that this input cannot overtake a step.
 
 use bytes::Bytes;
 
@@ -15,12 +18,12 @@ use crate::raft::effects::Input;
 use crate::raft::message::Envelope;
 use crate::types::{GroupId, Index};
 
-/// The minimum capacity to which the queue shrinks, in steps.
+/// The minimum capacity to which the queue shrinks, as a number of steps.
 const MIN_CAPACITY: usize = 64;
-/// The number of replicas that are looked up together, before they are prefetched.
+/// The number of groups whose entries in the table of replicas are prefetched together. Steps are prefetched as many ranges ahead.
 const LOOKUP_BATCH: usize = 16;
 
-/// An input for one replica.
+/// An input for one replica. `P` is the client that waits for a proposal, and `R` the client that waits for a read.
 pub(super) enum Step<P, R> {
     /// No input. The replica is visited only to collect its effects.
     Visit,
@@ -110,8 +113,8 @@ impl<P, R> Shard<P, R> {
 
     /// Runs each replica's steps, and then calls `finish` on it.
     ///
-    /// The replica is marked as dirty (it has effects to collect), but is not added to [`Turn::dirty`]. `finish` must either
-    /// collect its effects, or add it to that list.
+    /// Each replica is marked as dirty (it has effects to collect), but is not added to the turn's list of dirty replicas,
+    /// [`Turn::dirty`]. `finish` must either collect the replica's effects, or add the replica to that list.
     pub(super) fn run_queue(
         &mut self,
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
@@ -121,8 +124,9 @@ impl<P, R> Shard<P, R> {
         let mut remaining_groups = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // Each iteration first prefetches the data of later iterations into the CPU cache. That affects only the speed.
-        // The table look-ups skip the first three groups, because `Replicas::prefetch` covers the next three replicas.
+        // The loop prefetches the data of later iterations into the CPU cache, which affects only the speed. It first prefetches
+        // table entries, then the replicas that they point to, and then steps. The table entries start at the fourth group, because
+        // `Replicas::prefetch` looks up the next three groups itself.
         let mut groups_to_look_up = remaining_groups
             .clone()
             .skip(3)

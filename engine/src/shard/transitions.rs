@@ -1,5 +1,5 @@
 //! The state that a replica needs only during a transition: a membership change, a join or leave, the rebuilding of a damaged state
-//! machine, or a move to another shard.
+//! machine, or a move to another shard (one of the node's event loops).
 //!
 //! It is allocated on demand, which keeps the thousands of replicas without a transition small.
 
@@ -14,23 +14,24 @@ use crate::raft::membership::Member;
 use crate::raft::message::JoinRefusal;
 use crate::types::{Index, Term};
 
-/// The transitions in progress for one replica, and the callers that wait for them.
+/// The transitions in progress for one replica, and the callers that wait for them. `P` is the client of a proposal.
 pub(super) struct Transitions<P> {
     /// Committed configuration changes that have not been passed to the Raft core yet ([`super::membership`]).
     pub committed_changes: Vec<(Index, ConfChange)>,
     /// Tasks for the state machine that are held back until the new membership is durable. `None` if tasks are not held back.
     pub held_apply_tasks: Option<Vec<ApplyTask<P>>>,
-    /// The number of writes of the replica's metadata (its description) to the log that are not durable yet.
+    /// The number of writes of the replica's *description* that are not durable yet. The description is the metadata that the log
+    /// stores for the replica, and includes the membership.
     pub pending_description_writes: u32,
-    /// Proposed changes whose log index is not known yet, by request number.
+    /// Proposed configuration changes whose log index is not known yet, by request number.
     pub proposed_changes: BTreeMap<u64, ProposedChange>,
-    /// Proposed changes whose log index is known, by that index.
+    /// Proposed configuration changes whose log index is known, by that index.
     pub appended_changes: BTreeMap<Index, AppendedChange>,
     /// Callers that wait for this node to join, each with the role and address that it requested.
     pub join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for this node to leave.
     pub leave_callers: Vec<LeaveReply>,
-    /// The leader's last reason for refusing this replica's rejoin ([`super::rejoining`]).
+    /// The leader's last reason for refusing to let this replica join again after a loss of data ([`super::rejoining`]).
     pub last_rejoin_refusal: Option<JoinRefusal>,
     /// The failures of this group's state machine, and the progress of its rebuilding ([`super::refill`]).
     pub failures: Failures,

@@ -12,13 +12,17 @@
 //! 4. The next leader does the same.
 //!
 //! Each [`Priority`] of work must leave some space free, which is its *floor*. The floor for log entries is the *reserve*. A file
-//! for a transfer may use part of the reserve, because a replica could otherwise never move off a full volume:
+//! that is written for a peer may use part of the reserve, because a replica could otherwise never move off a full volume.
+//!
+//! A loan is *small* if it is at most 1/32 of the reserve, and *large* otherwise. It is granted if one of these rows allows it:
 //!
 //! | Loans | Free space that they must leave | Recalled when free space is below |
 //! |---|---|---|
-//! | Any number | The floor of [`Priority::Optional`] | 3/8 of the reserve |
-//! | One large loan | Half of the reserve | 3/8 of the reserve |
-//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`] | Never |
+//! | Any number of loans | The floor of [`Priority::Optional`], which is above the reserve | 3/8 of the reserve |
+//! | One large loan for a [`Purpose::Transfer`] | Half of the reserve | 3/8 of the reserve |
+//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`], 1/8 of the reserve | Never |
+//!
+//! The exception is a [`Purpose::NewFallback`], which must leave the highest floor, that of [`Priority::Spare`].
 
 use std::sync::Arc;
 
@@ -31,7 +35,7 @@ use crate::types::GroupId;
 pub enum Purpose {
     /// A peer or an operator needs the file temporarily.
     Transfer,
-    /// A sole voter keeps the file to recover from corruption. The file replaces the voter's log and its previous snapshot.
+    /// A group's only voter keeps the file to recover from corruption. The file replaces the voter's log and its previous snapshot.
     Fallback,
     /// Like `Fallback`, but the file replaces no log. It frees no space, so it is written only while space is ample.
     NewFallback,
@@ -43,7 +47,7 @@ pub(super) struct Loan {
     pub group: GroupId,
     /// Whether the loan exceeded 1/32 of the reserve when it was granted.
     pub is_large: bool,
-    /// The bytes by which the state machine's store grows when it installs the snapshot.
+    /// The bytes by which the state machine's store grows when it installs the snapshot. Zero for a file that this node creates.
     pub growth_bytes: u64,
 }
 
@@ -73,14 +77,15 @@ impl Account {
         Ok(claim)
     }
 
-    /// Takes the loan that [`Self::grant_loan`] has granted for this group's next file, unless its holder has dropped it.
+    /// Takes the loan that [`Self::grant_loan`] has granted for this group's next file, unless that call's result was dropped.
     pub fn take_granted_loan(&self, group: GroupId) -> Option<Arc<Claim>> {
         let loan = self.ledger.lock().unstarted_loans.remove(&group);
         loan?.upgrade()
     }
 
-    /// Measures the volume, and grants a loan for a peer's snapshot file and for the store's growth when it installs that file.
-    /// The growth is permanent, so it must fit above the floor of `priority`.
+    /// Measures the volume, and grants a loan for a snapshot file of `bytes` that this node receives from a peer. The loan includes
+    /// `growth_bytes`, by which the state machine's store grows when it installs the file. That growth is permanent, so it must fit
+    /// above the floor of `priority`.
     pub fn receive(
         self: &Arc<Self>,
         group: GroupId,
@@ -103,10 +108,10 @@ impl Account {
         self.update_finished_loans(group, |record| record.unwritten_bytes = 0);
     }
 
-    /// Ends a group's loans, so that a replica can keep the files that it needs. Their bytes then count as used space.
+    /// Turns the loans for a group's complete files into ordinary used space, so that a replica can keep the files that it needs.
     ///
-    /// Returns false if a large file would then cause puts to be refused. In that case the file remains a loan, and the caller must
-    /// delete it.
+    /// Returns false, and changes nothing, if the group's large files would then cause puts to be refused. The caller must delete
+    /// those files.
     pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large = loans_of(&ledger, group).filter(|(_, record)| self.is_large(record.bytes()));
@@ -128,7 +133,8 @@ impl Account {
 
     /// Whether this claim is a recalled loan. Only large loans are recalled.
     pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
-        // Small loans that were granted while space was ample can add up. All count as large once their sum is twice the limit.
+        // Small loans that were granted while space was ample can add up. They all count as large once their sum exceeds twice the
+        // maximum size of a small loan.
         let bytes = record
             .bytes()
             .max(ledger.claims.totals().small_loan_bytes / 2);
@@ -160,6 +166,7 @@ impl Account {
         let half_reserve = self.floor(Priority::Entries) / 2;
         match purpose {
             Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
+            // The table's second row: no large loan exists yet, and the small ones do not add up to a large one.
             Purpose::Transfer
                 if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
             {

@@ -1,8 +1,12 @@
-//! Measurements of a volume, and the order in which kinds of work are refused as it fills up.
+//! Measurements of a volume (the file system that holds a node's data), and the order in which kinds of work are refused as it
+//! fills up.
+//!
+//! Each kind of work has a *floor*: the free bytes that it must leave on the volume. The floor of ordinary log entries is called
+//! the *reserve*. All other floors are proportional to the reserve.
 
-/// The reserve of a large volume: the free bytes that ordinary log entries must leave. Other work leaves a multiple of it.
+/// The reserve of a large volume.
 pub const RESERVE_BYTES: u64 = 256 << 20;
-/// The size from which a volume counts as large. A smaller one has proportionally smaller reserves, segments and thresholds.
+/// The size from which a volume counts as large. On a smaller one, the reserve and other sizes are scaled down ([`Volume::scale`]).
 const LARGE_VOLUME_BYTES: u64 = 1 << 30;
 
 /// One measurement of a file system.
@@ -24,7 +28,7 @@ impl Volume {
         }
     }
 
-    /// Converts the block counts of `statvfs`.
+    /// Converts the figures of `statvfs`: the number of all blocks, the number of available blocks, and the size of a block.
     pub fn of_blocks(all: u64, available: u64, block_bytes: u64) -> Self {
         Self {
             capacity_bytes: all.saturating_mul(block_bytes),
@@ -46,7 +50,7 @@ impl Volume {
         (1..LARGE_VOLUME_BYTES).contains(&self.capacity_bytes)
     }
 
-    /// Scales a figure for a large volume down in proportion to this volume's size.
+    /// Takes a number of bytes that suits a large volume, and scales it down in proportion to this volume's size.
     pub fn scale(self, figure: u64) -> u64 {
         if !self.is_small() {
             return figure;
@@ -59,22 +63,24 @@ impl Volume {
 /// A kind of work that needs disk space. As the volume fills up, the variants are refused from first to last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Log segments that are kept for reuse, and unused snapshot files.
+    /// Empty files that the log keeps for reuse, and unused snapshot files.
     Spare,
-    /// Entries and snapshots that are kept for lagging peers, a sole voter's backup snapshot, and exports of a replica's data.
+    /// Data that the node can do without: entries and snapshots that are kept for lagging peers, the snapshot that a group's only
+    /// voter keeps to recover from corruption, and exports of a replica's data.
     Optional,
-    /// Clients' puts, snapshots that are imported as a new group, and the state of a new replica.
+    /// New data: clients' puts (writes of keys), snapshots that are imported as a new group, and the state of a new replica.
     Puts,
-    /// The entries of a group that can commit without this node. They are refused before those of a group that needs this node.
+    /// The log entries of a group that can commit without this node. They are refused before those of a group that needs this node.
     SharedEntries,
-    /// Ordinary log entries. Their floor is exactly the reserve.
+    /// Ordinary log entries. Their floor is the reserve.
     Entries,
-    /// Entries that may free space, in a group that cannot commit without this node. Such a group already refuses puts, so its
-    /// entries are deletions, compactions, lease renewals, membership changes, and the entries that precede them.
+    /// Entries that may free space, in a group that cannot commit without this node. Puts are already refused at this point, so the
+    /// group's entries are deletions, compactions, lease renewals, membership changes, and the entries that precede them.
     Freeing,
     /// The entries of the group that holds the cluster's metadata.
     Control,
-    /// Writes for entries that are accepted already, and the file merges of the state machine's store.
+    /// Work that may use all free space: writes for entries that the log has accepted already, and the file merges of the state
+    /// machine's store.
     Accepted,
 }
 

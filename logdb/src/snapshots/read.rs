@@ -1,9 +1,12 @@
 //! Reads a snapshot file: first its header and trailer, and then one chunk at a time.
 //!
+//! The chunks hold the state machine's state, followed by any *attached files*, which are named files that belong to that state.
+//! [`super::format`] describes the layout.
+//!
 //! ```text
-//! Opened::read   header, length and trailer: three reads, whatever the file's length
-//! Chunks::next   one chunk, verified before it is returned; after the last one, the checksum of the whole file
-//! Reader         the state, then the files that accompany it, for the state machine
+//! Opened::read   verifies the header, the file's length and the trailer, in three reads however long the file is
+//! Chunks::next   reads and verifies one chunk; after the last one, verifies the checksum of the whole file
+//! Reader         streams the state, and then each attached file, to the state machine
 //! ```
 //! At most one chunk is in memory. A device error or an early end of the file counts as corruption, so that the node fetches
 //! another copy.
@@ -115,13 +118,14 @@ impl Opened {
 /// A cursor over the chunks of a file.
 pub(crate) struct Chunks {
     file: Arc<dyn DiskFile>,
+    /// The snapshot's identity, which seeds the checksum of each chunk.
     seed: Seed,
     trailer: Trailer,
     /// Where the next chunk begins.
     at: u64,
     /// Where the trailer begins.
     end: u64,
-    /// The number of the next chunk.
+    /// The sequence number of the next chunk, from 0.
     number: u64,
     /// The running checksum of all bytes before `at`.
     sum: Hasher,
@@ -153,6 +157,7 @@ impl Chunks {
         self.content.resize(head.length, 0); // at most 1 MiB, and not more than the file has
         self.file.read_exact_at(&mut self.content, content_at)?;
         head.check(self.seed, self.number, &self.content)?;
+        // Only the trailer has the kind `End`.
         if head.kind == Kind::End {
             return Err(FormatError::Damaged("an end before the end").into());
         }
@@ -163,7 +168,7 @@ impl Chunks {
         Ok(Some(head.kind))
     }
 
-    /// Returns the current chunk's content as a file name.
+    /// Returns the current chunk's content as the name of an attached file. A chunk of kind `File` holds such a name.
     fn name(&self) -> Result<String, FormatError> {
         let name = std::str::from_utf8(&self.content);
         let name = name.map_err(|_| FormatError::Damaged("a file's name is not UTF-8"))?;
@@ -171,11 +176,11 @@ impl Chunks {
     }
 }
 
-/// The position of a [`Reader`]. A snapshot's *parts* are the state, and then each file that accompanies it.
+/// The position of a [`Reader`]. A snapshot's *parts* are the state, and then each attached file.
 enum Position {
     /// Inside a part. The value is the number of bytes of the current chunk that were already returned.
     Part(usize),
-    /// At the end of a part, before the file with this name.
+    /// At the end of a part, before the attached file with this name.
     Before(String),
     /// After the last part.
     End,
@@ -183,10 +188,11 @@ enum Position {
     Failed,
 }
 
-/// Streams a snapshot to the state machine, and reports any corruption to the store.
+/// Streams a snapshot to the state machine. `read` returns the bytes of one part, and `next_file` moves to the next part.
 pub(super) struct Reader {
     chunks: Chunks,
     position: Position,
+    /// Identifies the file, and reports any corruption in it to the snapshot store.
     origin: Origin,
 }
 
@@ -266,7 +272,7 @@ impl SnapshotIn for Reader {
     }
 }
 
-/// A file that is being sent to a peer.
+/// A snapshot file that is being sent to a peer. Its bytes are read as they are, without decoding the chunks.
 pub(super) struct Outgoing {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) bytes: u64,
@@ -286,7 +292,7 @@ impl SnapshotFile for Outgoing {
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         if let Some(claim) = &self.claim {
-            // Fails the transfer if the disk is running out of space, so that the file can be deleted.
+            // A reservation is recalled when the disk is running out of space. The transfer then fails, so the file can be deleted.
             claim.check_recall()?;
         }
         self.file.read_exact_at(buffer, offset)

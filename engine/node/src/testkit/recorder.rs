@@ -1,4 +1,5 @@
-//! A wrapper that records the engine's calls to a state machine, so that the oracle can check them.
+//! A wrapper that records the engine's calls to a state machine in a simulation. The test *oracle* checks the recorded calls
+//! against a reference state machine, which applies the same entries without faults.
 
 use multiraft_engine::block::Entry;
 use multiraft_engine::snapshot::{SnapshotIn, SnapshotView};
@@ -8,7 +9,7 @@ use multiraft_engine::state_machine::{
 use multiraft_engine::types::{GroupId, Index, Term};
 use parking_lot::Mutex;
 
-/// One call of the machine, and its result.
+/// One call of the state machine, and its result. `O` is the output of a command.
 pub(super) enum Call<O> {
     Apply(GroupId, Entry, Result<O, GroupError>),
     Restore(GroupId, Index, Result<(), String>),
@@ -62,7 +63,7 @@ impl<M: StateMachine> StateMachine for Recorder<M> {
     }
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<M::Error>> {
-        self.machine.prepare_snapshot(group); // a real node makes this call earlier, on another thread
+        self.machine.prepare_snapshot(group); // outside a simulation, the engine makes this call earlier, on another thread
         self.machine.snapshot(group)
     }
 

@@ -3,16 +3,19 @@
 //! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two histories.
 //! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]).
 //!
-//! A peer with another history is a **rival**. The replica ignores a rival's messages, and requests its summary again in each
-//! election timeout. The conflict is kept in memory only, and the replica still votes for peers that share its own history. These
-//! peers therefore serve clients again as soon as a quorum of them is back.
+//! A peer with another history is a **rival**, and a replica has a **conflict** while it has rivals. The replica ignores a rival's
+//! messages, and requests its summary again in each election timeout. The conflict is kept in memory only, and the replica still
+//! votes for peers that share its own history. These peers therefore serve clients again as soon as a quorum of them is back.
 //!
 //! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
 //! | Stops serving | It has no leader, and either a quorum needs the rivals' votes, or no leader was elected for some time. |
 //! | Does not lead | The other history lists this node as a member, and takes precedence (`Group::yields_to_other_history`). |
-//! | Rejoins in the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
+//! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
+//!
+//! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
+//! incarnation of each member.
 
 use std::collections::BTreeMap;
 
@@ -42,20 +45,20 @@ pub(in crate::raft) struct Conflict {
     ticks_until_request: u32,
     /// The last entry that was searched. The log has no client command up to it.
     searched_up_to: (Index, Term),
-    /// Whether the log has a client command, or may have one in compacted or unreadable entries.
+    /// Whether the log has client data: a client command, or compacted or unreadable entries that may include one.
     has_data: bool,
 }
 
 /// A peer with another history.
 #[derive(Debug)]
 struct Rival {
-    /// The id of the rival's data directory.
+    /// The incarnation from which the rival has sent its messages.
     incarnation: u64,
     /// The membership that the rival has reported.
     membership: Membership,
     /// Ticks since its last summary.
     silent_ticks: u32,
-    /// The term in which the rival has sent an append that contradicts a committed entry of this replica.
+    /// The term in which the rival has sent an append that contradicts a committed entry of this replica, if it has sent one.
     contradicted_in: Option<Term>,
 }
 
@@ -72,7 +75,7 @@ impl Conflict {
 }
 
 impl Group {
-    /// Whether the replica has stopped serving because of its rivals.
+    /// Whether the replica has stopped serving because of its rivals. A replica that has rivals but still serves returns `false`.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
@@ -106,12 +109,12 @@ impl Group {
     /// Whether the log is known to have no client command.
     fn has_no_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica may have lost its log. Its state machine may still have client data.
+        // A quarantined replica is one that may have lost its log. Its state machine may still have client data.
         !conflict.has_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 
-    /// Whether a wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no client
-    /// data, and a rival has recorded another incarnation (data directory id) for this node.
+    /// Whether this node's wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no
+    /// client data, and a rival has recorded another incarnation for this node.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |rival: &Rival| {
             rival
@@ -141,9 +144,10 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
+        // The founders are the group's initial members. This is true if they are still its members, or are unknown.
         let may_have_initial_members = !own.founders_differ_from(own);
         // The other history has added members since this disk was wiped or copied: it has recorded this node, while this history
-        // has never recorded the rival.
+        // has never recorded the rival, and has not changed its members.
         let rival_has_added_members = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
@@ -176,8 +180,8 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// An uncommitted entry normally proves a conflict only if it is in a leader's log. Between such rivals, it also does so in the
-    /// log that would win an election. Otherwise:
+    /// A contradicting entry that is uncommitted normally proves a conflict only if it is in a leader's log. If this function returns
+    /// `true`, the caller also counts such an entry in the log that would win an election between the two replicas. Otherwise:
     ///
     /// 1. A leader discovers that it lacks a replica's committed entries, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
@@ -193,11 +197,15 @@ impl Group {
     /// Whether the sender remains a rival because of an earlier append that contradicted a committed entry. The summaries may not
     /// show such a conflict.
     ///
-    /// The sender remains a rival while it is in the term of that append. In later terms, it remains one while it still has the
-    /// contradicting entry, and its log would win this replica's vote.
+    /// The sender remains a rival while it is in the term of that append. In later terms, it remains one while it does not lead,
+    /// still has the contradicting entry, and has a log that would win this replica's vote.
     ///
-    /// The entry is assumed to be replaced only if the rival's log ends in an earlier term, or if it ends in a later term and the
-    /// rival has committed as much as this replica. A later term alone is not enough. Otherwise:
+    /// The rival is assumed to have lost the contradicting entry in only two cases:
+    ///
+    /// - Its log ends in an earlier term than that of the append.
+    /// - Its log ends in a later term, and it has committed as much as this replica.
+    ///
+    /// A later term alone is not enough. Otherwise:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each appends an entry of a later term to the other's log.
@@ -210,6 +218,7 @@ impl Group {
         let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
             return false;
         };
+        // `theirs.commit` is the index and term of the rival's last committed entry.
         let is_behind = theirs.commit.0 < self.log.commit();
         let still_has_entry =
             theirs.last_term() == term || (theirs.last_term() > term && is_behind);
@@ -220,7 +229,7 @@ impl Group {
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
         // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. A node is related if
-        // it is a member or the leader, or if any node may join and its group has the same initial members.
+        // it is a member or the leader, or if any node may join and its group has the same founders (initial members).
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == Joins::Open
@@ -242,6 +251,7 @@ impl Group {
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
+        // Any earlier result for this node is void now, as are its messages that wait for a comparison of the summaries.
         self.discard_history_checks(sender.node);
         let must_step_down = self.yields_to_other_history() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
@@ -306,8 +316,8 @@ impl Group {
         }
     }
 
-    /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if it has
-    /// none. A compacted or unreadable entry is assumed to be a client command.
+    /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if its log has
+    /// no such command. A compacted or unreadable entry is assumed to be a client command.
     ///
     /// `is_maintenance` returns true for a command that holds no client data.
     pub(crate) fn search_for_client_data(

@@ -4,8 +4,10 @@
 //! node fails. In plain Raft, the restarted node would then lead no group, and the other nodes would keep all the load.
 //!
 //! The preferred leader therefore requests a leadership transfer when it is back. The leader waits until that replica has caught
-//! up, because a transfer blocks writes until its target has the whole log. A replica that has transferred the leadership away does
-//! not request it back. The transfer had a reason, such as an operator's request or a full disk.
+//! up, because a transfer blocks writes until its target has the whole log.
+//!
+//! A replica that has transferred the leadership away for another reason than placement does not request it back. That reason, such
+//! as an operator's request or a full disk, may still apply.
 //!
 //! A node that leads too many groups offers some to other voters (`shard/leader_balance.rs`). The offer is a
 //! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
@@ -38,7 +40,7 @@ impl Group {
         self.membership.first_candidate(self.id.0) == Some(node)
     }
 
-    /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
+    /// Forgets that this replica has transferred the leadership away, so that it may request the leadership again.
     pub(crate) fn clear_transfer_record(&mut self) {
         self.transferred_away_in = Term::ZERO;
     }
@@ -48,8 +50,8 @@ impl Group {
         self.transferred_away_in != Term::ZERO
     }
 
-    /// Offers the leadership to a random voter. No offer is made while a voter is unreachable, because an uneven distribution of
-    /// the leaders is expected then.
+    /// Offers the leadership to a random voter that may lead. No offer is made while such a voter is unreachable, because an uneven
+    /// distribution of the leaders is expected then.
     pub(crate) fn offer_leadership(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -75,9 +77,10 @@ impl Group {
         }
     }
 
-    /// Requests a leadership transfer to this replica, if it could serve at once.
+    /// Requests a leadership transfer to this replica, if it has applied enough entries to serve clients at once.
     pub(crate) fn request_leadership(&mut self) {
-        // The follower checks its applied index itself, because the leader knows only its match index.
+        // The follower checks its applied index itself, because the leader knows only the follower's match index.
+        // "Caught up" has the same margin here as for the promotion of a learner: `PROMOTION_LAG` entries.
         let is_ready =
             self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
         if let Some(leader) = self.leader.filter(|_| is_ready) {
@@ -85,14 +88,15 @@ impl Group {
         }
     }
 
-    /// Begins a transfer to the sender, if it has caught up, and is the preferred leader or has an offer.
+    /// Begins a transfer to the sender. The sender must have caught up, and must be the preferred leader or have received an offer.
     pub(in crate::raft) fn on_leadership_request(&mut self, from: NodeId) {
         let Role::Leader(leader) = &self.role else {
             return;
         };
         let commit = self.log.commit();
         // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the log as it was
-        // a few ticks ago. The leader samples its last index every `WITNESS_DELAY_TICKS`, and this check uses the older sample.
+        // a few ticks ago. For another purpose, the leader samples its last index every `WITNESS_DELAY_TICKS`, and keeps two samples.
+        // This check uses the older one.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         let is_caught_up = |peer: &Progress| {

@@ -10,14 +10,18 @@
 //!    proposals, and can confirm no reads.
 //! 3. It removes the lost members one at a time, with ordinary configuration changes. Each survivor thus reaches the same
 //!    membership through the log, and a lagging one catches up as usual.
-//! 4. The normal rules apply again as soon as the survivors are a quorum. That quorum commits the remaining removals.
+//! 4. The normal rules apply again as soon as the survivors are a quorum of the shrinking membership. That quorum commits the
+//!    remaining removals.
 //!
 //! The recovery keeps every entry that a survivor knows to be committed. The leader's log is at least as up to date as each
 //! survivor's log, so it has those entries by Raft's usual argument (Raft §5.4.1, §5.4.3).
 //!
 //! The operator first inspects the survivors, and then confirms the recovery. The replica refuses if its log or membership has
-//! changed in between ([`RecoveryBasis`]), or if no recovery is needed. It gives up when a survivor refuses its vote, or does
-//! not respond.
+//! changed in between ([`RecoveryBasis`]), or if no recovery is needed. The replica gives up when a survivor refuses its vote, or
+//! does not respond.
+//!
+//! Some survivors cannot lead a recovery: a *witness*, which is a voter that stores no data, and a replica that lacks the group's
+//! *state*, which is the data of its state machine.
 
 use std::collections::BTreeSet;
 
@@ -120,7 +124,7 @@ impl Group {
         // The other survivors may be electing one right now, without this node's knowledge. They can also be a quorum because a
         // crash has interrupted an earlier recovery just before its end.
         //
-        // `halves` are the two voter sets of a joint configuration.
+        // `halves` are the two voter sets of a joint configuration. A recovery is also refused if all voters are survivors.
         let halves = self.configuration.halves();
         let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
@@ -134,10 +138,11 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // A node with another data directory (incarnation) than the recorded one has lost the group's state too.
+        // This node has lost the state too if the group has recorded another incarnation (data directory id) for it, as after a wipe.
         if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
+        // `next` is the configuration that results from a change in the log that is not applied yet.
         let next = self.pending_configuration();
         if next.is_some_and(|(_, next)| !next.contains(self.node)) {
             return Err(RecoveryRefusal::Leaving);
@@ -163,7 +168,7 @@ impl Group {
         }
         tracing::warn!(group = %self.id, ?survivors, "starting the quorum recovery that an operator has requested");
         let mut candidate = Candidate::for_recovery(survivors);
-        candidate.is_own_vote_queued = true; // The own pre-vote is counted below, and waits for no disk write.
+        candidate.is_own_vote_queued = true; // This replica's pre-vote is counted below, instead of after a disk write.
         self.role = Role::PreCandidate(candidate);
         self.reset_election_timer();
         self.request_survivor_votes();
@@ -183,7 +188,8 @@ impl Group {
     /// 1. A recovery fails, and its replica keeps the high term.
     /// 2. A second recovery excludes that replica.
     /// 3. The replica returns, and other excluded members elect it.
-    /// 4. The terms of both groups show one recovery each (`recovery_count`). Neither takes precedence, and both stop serving.
+    /// 4. Two groups now exist. The one with more recoveries would take precedence, but both terms show one (`recovery_count`), so
+    ///    both groups stop serving.
     pub(in crate::raft) fn intercept_in_recovery_pre_vote(
         &mut self,
         from: NodeId,
@@ -259,7 +265,7 @@ impl Group {
 
     /// Counts a survivor's vote. Any refusal ends the recovery.
     ///
-    /// A witness's refusal counts too. A witness stores no data, but it may know a committed entry that this replica would replace.
+    /// A witness's refusal counts too, because the witness may know a committed entry that this replica would replace.
     pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
@@ -323,8 +329,8 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // Each leader sends its peers a random number for its term, by which they detect diverged logs (`history.rs`). The lost
-        // members must not receive it, because they would take the recovery for such a divergence. They were dropped above.
+        // A new leader sends its peers a *term mark*, a random number by which they detect diverged logs (`history.rs`). The lost
+        // members must not receive it, because they would take the recovery for such a divergence. They have just left `peers`.
         self.create_term_mark();
     }
 
@@ -339,13 +345,15 @@ impl Group {
         };
         let is_within_first_timeout = leader.ticks <= u64::from(self.limits.election_ticks);
         leader.survivors.is_some()
+            // Only `ReadMode::Index` uses no leases.
             && self.limits.reads != ReadMode::Index
             && is_within_first_timeout
     }
 
     /// Returns the last index that the survivors may commit without a quorum, or `None` if they are a quorum already.
     ///
-    /// The limit is the index of the change that makes them a quorum. Later entries need a normal quorum. Otherwise:
+    /// The limit is the index of the configuration change that makes them a quorum, or the last index while the log has no such
+    /// change. Entries after that change need a normal quorum. Otherwise:
     ///
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.

@@ -8,8 +8,9 @@
 //! The needed follower is normally the one that was faster most recently. The two swap roles if the spare follower responds first
 //! despite its delay.
 //!
-//! A follower is also the needed one while a client of its node waits for an entry or a commit index, even if it is slow. If it
-//! stalls, up to five writes are delayed. It then lacks more than `MAX_LAG_ENTRIES` committed entries, and the delays stop.
+//! A follower is also the needed one, even if it is slow, while a client of its node waits for an entry or a commit index. If that
+//! follower stalls, each write waits for the delayed messages to the spare one. This affects at most five writes: the needed
+//! follower then lacks more than `MAX_LAG_ENTRIES` committed entries, and no further message is delayed.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
@@ -19,7 +20,7 @@ use crate::raft::progress::{Progress, ProgressState};
 use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
-/// One in this many entries is sent to both followers at once, to find the faster one.
+/// One in this many entries is sent to both followers without a delay, to find the faster one.
 const COMPARISON_INTERVAL_ENTRIES: u64 = 32;
 /// The maximum number of committed entries that the needed follower may lack. If it lacks more, no message is delayed.
 const MAX_LAG_ENTRIES: u64 = 4;
@@ -31,6 +32,8 @@ impl Group {
             return None;
         };
         let (configuration, commit) = (&self.configuration, self.log.commit());
+        // One follower is enough only among three voters with data, while no transfer or configuration change is in progress.
+        // The leader is the other half of the quorum, so its own disk must not lag behind the commit index.
         let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
             && configuration.witnesses.is_empty()
@@ -79,7 +82,7 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // A heartbeat is delayed only while reads wait for its confirmation. The needed follower's response is enough for that.
+            // A heartbeat is delayed only while linearizable reads wait for a quorum's responses. The needed follower's is enough.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }

@@ -3,9 +3,15 @@
 //! The caller of the Raft core sets a [`DesiredMembership`]. The replica then sends a request every half election timeout, until the
 //! applied membership matches. Each request is idempotent, so a lost request or a change of leader needs no special handling.
 //!
-//! A new replica also requests its **barrier**, a recent commit index without which it may not vote
-//! ([`crate::raft::extensions::barrier`]). A **witness** is a voter that stores no data. An **incarnation** is the random id of a
-//! node's data directory, which changes when the disk is wiped.
+//! Terms:
+//!
+//! - A replica is **joining** from its creation until it installs its first snapshot. Its request is **pending** for longer: until
+//!   the node has the requested role and address.
+//! - A joining replica has an empty log, so it cannot recognise a candidate that lacks committed entries. It therefore requests a
+//!   recent commit index, its **barrier**, and never votes without one ([`crate::raft::extensions::barrier`]).
+//! - A **witness** is a voter that stores no data. It is added as a voter at once, while any other node starts as a learner.
+//! - An **incarnation** is the random id of a node's data directory, which changes when the disk is wiped. The group records the
+//!   incarnation of each member. The leader removes a wiped member before it adds that node again.
 //!
 //! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. Its new replica starts with the
 //! term and vote of the earlier one, if the node still stores them.
@@ -79,6 +85,7 @@ impl Group {
     ///
     /// The result is `false` in these cases too:
     ///
+    /// - The replica is still joining.
     /// - The configuration is joint.
     /// - The replica has stopped serving, because its log has diverged from a peer's.
     /// - The group has not recorded this node's current incarnation yet.
@@ -108,7 +115,7 @@ impl Group {
             return;
         }
         goal.ticks_until_request = interval;
-        // A quarantined replica may have lost votes or entries. It must leave before it can join again.
+        // A replica is quarantined if it may have lost votes or entries. It must leave before it can join again.
         if self.is_quarantined() {
             self.request_own_removal();
             return;
@@ -152,7 +159,7 @@ impl Group {
         }
     }
 
-    /// Whether this replica is joining as a new witness.
+    /// Whether this replica is joining as a new witness, as opposed to a wiped one.
     ///
     /// The result is `false` while the group still lists an earlier incarnation of this node, which must be removed first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
@@ -162,7 +169,8 @@ impl Group {
             && !self.group_has_other_incarnation()
     }
 
-    /// Sends a join request. A leader, which asks only to change its own address, handles the request itself.
+    /// Sends a join request, and a barrier request if one is needed. A leader asks only to change its own address, and handles that
+    /// request itself.
     fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
@@ -175,13 +183,15 @@ impl Group {
             }
             return;
         }
+        // The recipients are the known members, and the contacts: further nodes that a joining replica has been told about.
         let mut peers = self.configuration.all();
         peers.extend(self.lifecycle.contacts());
         peers.remove(&self.node);
         let is_witness = request.member.role == MemberRole::Witness;
+        // The leader must not count on the vote of a witness that lacks its barrier. A learner has no vote, and needs no such flag.
         let lacks_barrier = is_witness && self.awaits_barrier();
-        // A wiped node normally requests no barrier while the group lists its earlier incarnation. A wiped witness does. It sends its
-        // join request without waiting for the response, because a leader of an earlier release sends none.
+        // A wiped node requests no barrier until the group has removed its earlier incarnation. The exception is a wiped witness,
+        // because it is a voter as soon as it is added again.
         if self.awaits_barrier() && (is_witness || !self.group_has_other_incarnation()) {
             self.request_barrier(peers.clone());
         }
@@ -192,12 +202,15 @@ impl Group {
             request: Box::new(request),
             lacks_barrier,
         };
+        // A future learner or voter does not wait for its barrier. Nor does a wiped witness, because a leader of an earlier release
+        // would not respond to its barrier request. That is safe: the witness does not vote yet, and `lacks_barrier` tells the leader.
         if !self.joins_as_witness() {
             return self.send(to, join);
         }
-        // A new witness votes as soon as it is added, so it asks to join only when its barrier is on the disk.
+        // The group may have no quorum without a new witness once it is added, and could then confirm no barrier. A new witness
+        // therefore asks to join only when its barrier is on the disk.
         if self.awaits_barrier() {
-            // Only the leader can supply the barrier. The response to this request lists the members, which include the leader.
+            // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
             self.send(to, Rpc::MembershipRequest);
         } else {
             self.send_when_durable(to, join);
@@ -227,7 +240,7 @@ impl Group {
         // The leader refuses the change if the membership has changed after this index. A delayed request thus cannot remove a node
         // that has rejoined since.
         let expected_index = if self.is_joining() {
-            // The stored membership may be that of an earlier replica.
+            // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead.
             self.lifecycle.leader_reported_index().unwrap_or_default()
         } else {
             self.membership.index
@@ -243,7 +256,9 @@ impl Group {
         }
     }
 
-    /// Tries one leadership transfer, and appends `removal` if this replica still leads afterwards. The last member ends the group.
+    /// Tries one leadership transfer, and appends `removal` if this replica still leads afterwards.
+    ///
+    /// The only member of a group appends nothing. Its replica is deleted, and the group ceases to exist.
     fn leave_as_leader(&mut self, removal: &ConfChange) {
         if self.membership.joint.is_none() && self.membership.members.len() == 1 {
             // Setting `left` makes the caller of the Raft core delete this replica.
