@@ -1,4 +1,4 @@
-//! A shared memory limit, for pending proposals or for frames that are being received.
+//! A memory limit that several threads share. It limits, for example, the pending proposals or the network frames being received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,8 +27,8 @@ impl Budget {
         })
     }
 
-    /// Reserves `bytes`, or returns `None` if that would exceed the limit. An unused budget grants any size, so that a
-    /// request above the limit is not refused for ever.
+    /// Reserves `bytes`, or returns `None` if that would exceed the limit. While nothing is reserved, any size is granted, so that a
+    /// single request above the limit is not refused forever.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let add_if_within_limit = |reserved_bytes: usize| {
             let sum = reserved_bytes.saturating_add(bytes);

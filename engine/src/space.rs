@@ -1,17 +1,27 @@
 //! Tracks the free space of a disk volume, so that less important writes are refused before the disk is full.
 //!
 //! All writers consult one [`Account`]: the log, the *store* (the state machine's files), and the writers of snapshots, imports and
-//! exports. "Room" in a name means free space.
+//! exports. "Room" in a name means free space. A *put* is a client's write.
 //!
 //! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities. The
-//! floors are multiples of one amount, the *reserve*. A writer sets its bytes aside with a [`Claim`], so that two writers do not
-//! count on the same free space.
+//! floor of ordinary log entries is the *reserve*, and the other floors are proportional to it. From the lowest priority up:
+//!
+//! | Priority | Work |
+//! |---|---|
+//! | `Spare`, `Optional` | Files and entries that the node can do without |
+//! | `Puts` | New puts |
+//! | `SharedEntries`, `Entries` | Log entries. Those of a group that can commit without this node are refused first. |
+//! | `Freeing` | Entries that may free space, in a group that cannot commit without this node |
+//! | `Control` | Entries of the group that holds the cluster's metadata |
+//! | `Accepted` | Writes for entries that were already accepted |
+//!
+//! A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
 //!
 //! The claim for a snapshot file is called a *loan*, because the account can demand the file's deletion (`loans.rs`). Lent bytes
-//! therefore still count as free for puts (clients' writes) and log entries, and a temporary file does not block those writes.
+//! therefore still count as free for puts and log entries, and a temporary file does not block those writes.
 //!
-//! The account has no clock, and does I/O only through the probe that it is given. `docs/operations/resources.md` explains the
-//! figures.
+//! The account has no clock, and does I/O only through the function that it is given for measuring the volume.
+//! `docs/operations/resources.md` explains the sizes of the floors.
 
 mod claim;
 mod ledger;
@@ -59,7 +69,7 @@ pub struct Account {
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
     /// The reserve before it is scaled down for a small volume.
     full_reserve_bytes: u64,
-    /// Never locked during I/O.
+    /// The last measurement and the claims. It is never locked during I/O.
     ledger: Mutex<Ledger>,
     /// The reserve as of the last measurement. It is atomic, like `free_bytes_with_loans`, so that client requests need no lock.
     reserve_bytes: AtomicU64,
@@ -108,8 +118,8 @@ impl Account {
         // The reserve never shrinks. A volume in a shared pool reports a smaller size as its neighbours fill that pool.
         let reserve = ledger.volume.scale(self.full_reserve_bytes);
         let reserve = reserve.max(self.reserve_bytes.load(Ordering::Relaxed));
-        // A loan may have ended during the measurement, which then still counts its file as used. The larger total is therefore
-        // taken.
+        // A loan may have ended during the probe, which may still have counted its file as used space. The larger of the totals before
+        // and after the probe is therefore taken.
         let lent = ledger.claims.totals().lent_bytes.max(lent_before);
         let free_bytes_with_loans =
             loans::free_bytes_with_loans(ledger.free_bytes(), lent, reserve);
@@ -124,7 +134,8 @@ impl Account {
         self.ledger.lock().volume
     }
 
-    /// Sets the bytes of applied entries that the store has yet to write. The next measurement counts them as used.
+    /// Sets the size of the entries that are applied, but that the store has not written to its files yet. These bytes count as used.
+    /// For puts and log entries, that takes effect at the next measurement.
     pub fn set_unstored(&self, bytes: u64) {
         self.ledger.lock().unstored_bytes = bytes;
     }
@@ -161,7 +172,8 @@ impl Account {
             .saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that count as free for this priority. More important work subtracts fewer of the pending writes.
+    /// Returns the bytes that count as free for this priority. The highest priorities get the measured value. The others subtract what
+    /// the store has yet to write, and the two lowest also subtract the claimed bytes. Puts and log entries add the loans.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
@@ -186,7 +198,8 @@ impl Account {
         Claim::new(self, id)
     }
 
-    /// Returns the bytes that are available to a new claim of this priority.
+    /// Returns the bytes that are available to a new claim of this priority. Unlike in [`Self::free_bytes_for`], the existing claims
+    /// also count against log entries and puts, and loans do not count as free for puts.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let free_bytes = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
@@ -202,8 +215,8 @@ impl Account {
 
     /// Returns the bytes that the store may write while it compacts its files, before it deletes the old ones.
     ///
-    /// The limit is half of the space available to puts. A nearly full volume must still compact, so the limit is never below a
-    /// third of the free space or the floor of [`Priority::Freeing`], whichever is smaller.
+    /// The limit is half of the space above the floor of puts. A nearly full volume must still compact, so the limit has a minimum: a
+    /// third of the free space, but no more than the floor of [`Priority::Freeing`].
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
         let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
@@ -212,7 +225,8 @@ impl Account {
     }
 
     /// Whether the caller should delete its spare files, such as unused log segments. It should if free space is low, or if a
-    /// claim was refused since its previous call. `refusals` holds the number of refusals at that call, and is updated.
+    /// claim was refused since its previous call. The caller keeps `refusals` between calls. It holds the account's count of refused
+    /// claims at the previous call, and is updated.
     pub fn should_free_space(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;
         std::mem::replace(refusals, current_refusals) != current_refusals

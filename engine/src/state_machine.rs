@@ -1,4 +1,5 @@
-//! The [`StateMachine`] trait, which an application implements to have its state replicated.
+//! The [`StateMachine`] trait, which an application implements to have its state replicated. One instance holds the state of all
+//! Raft groups of a node.
 //!
 //! There are two kinds of error. A [`GroupError`] affects one group: its replica halts and rebuilds its state, from its own
 //! snapshot or from a peer, while the node's other groups continue. A [`StateMachine::Error`], such as a failing disk, affects
@@ -46,7 +47,7 @@ pub trait StateMachine: Send + Sync + 'static {
         self.flush().map(|()| true)
     }
 
-    /// Flushes when the host shuts down. An implementation may skip state that is cheaper to apply again at the next start.
+    /// Flushes when the node shuts down. An implementation may skip state that is cheaper to apply again at the next start.
     fn flush_before_stop(&self) -> Result<(), Self::Error> {
         self.flush()
     }
@@ -60,8 +61,8 @@ pub trait StateMachine: Send + Sync + 'static {
         false
     }
 
-    /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. Called from a shard (an event loop that
-    /// runs many groups), so it must not block.
+    /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. The call must not block, because it is
+    /// made by a *shard*, one of the engine's event loops, each of which runs many groups.
     #[doc(hidden)]
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         let _ = group;
@@ -75,7 +76,7 @@ pub trait StateMachine: Send + Sync + 'static {
         0
     }
 
-    /// Whether this is a maintenance command: nodes propose it on their own, and it contains no client data.
+    /// Whether `command` is only maintenance: nodes propose it on their own, and it contains no client data.
     #[doc(hidden)]
     fn is_upkeep(&self, command: &Bytes) -> bool {
         let _ = command;
@@ -84,14 +85,14 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Whether [`StateMachine::apply`] only touches memory, takes microseconds for an entry, and never blocks.
     ///
-    /// If true, the shard's own thread calls it, which saves two thread wake-ups for each write. A slow call then delays the
-    /// heartbeats of all groups of that shard. Snapshots and long backlogs always run on other threads.
+    /// If true, the engine calls `apply` directly in its event loop, which saves two thread wake-ups for each write. A slow call then
+    /// delays the heartbeats of all groups of that loop. Snapshots and long backlogs always run on other threads.
     fn applies_inline(&self) -> bool {
         false
     }
 
-    /// Whether [`StateMachine::try_apply`] and the host's event handler may be called on any thread, including those of an async
-    /// runtime. If true, a thread that submits a request to an idle shard may run that shard itself.
+    /// Whether [`StateMachine::try_apply`] and the application's event handler may be called on any thread, including those of an
+    /// async runtime. If true, a thread that submits a request to an idle shard may run that shard's loop itself.
     #[doc(hidden)]
     fn runs_on_any_thread(&self) -> bool {
         false
@@ -111,16 +112,16 @@ pub trait StateMachine: Send + Sync + 'static {
         }
     }
 
-    /// Announces that [`StateMachine::snapshot`] will soon be called for this group. This call may block, so a state machine
-    /// that must load the group's state first should do that here.
+    /// Announces that [`StateMachine::snapshot`] will soon be called for this group. Unlike `snapshot`, this call may block, so a
+    /// state machine that must load the group's state first should do that here.
     fn prepare_snapshot(&self, group: GroupId) {
         let _ = group;
     }
 
     /// Returns a view of a group's current state, which another thread writes while later entries are applied.
     ///
-    /// This is called between two calls of [`StateMachine::apply`], so it must be fast. A view that finds corruption must fail
-    /// with [`std::io::ErrorKind::InvalidData`].
+    /// This is called between two calls of [`StateMachine::apply`], so it must be fast. If the view finds corruption while it is
+    /// written, it must fail with [`std::io::ErrorKind::InvalidData`].
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Self::Error>>;
 
     /// Replaces a group's state, which may be corrupt, with a snapshot whose last entry has this `index` and `term`. The new
@@ -138,14 +139,15 @@ pub trait StateMachine: Send + Sync + 'static {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<Self::Error>>;
 
-    /// Called when a restore has run out of file descriptors or memory. Sleeps, and returns whether the engine should retry.
+    /// Called when a restore has failed for a transient reason, such as a lack of file descriptors or memory. Returns whether the
+    /// engine should retry. An implementation that returns true should sleep first.
     #[doc(hidden)]
     fn pause_for_shortage(&self) -> bool {
         false
     }
 
-    /// Returns commands for the engine to propose, such as lease expiries or deferred work. Called about twice a second, with
-    /// the groups that this node leads.
+    /// Returns commands for the engine to propose, such as lease expiries or deferred work. Called about twice a second. `leading`
+    /// holds the groups that this node leads.
     ///
     /// The outputs of these commands are discarded. A command may be lost, or may be logged after this node has lost the
     /// leadership, and must be harmless in both cases.

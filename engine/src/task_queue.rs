@@ -1,4 +1,5 @@
-//! A queue of long-running tasks for a small pool of threads. The host uses it for snapshot work and for reads of old log entries.
+//! A queue of tasks for a small pool of threads. The engine uses it for work that may block, such as writing snapshots and reading
+//! old log entries.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -15,6 +16,7 @@ pub struct TaskQueue<T> {
 #[derive(Debug)]
 struct State<T> {
     urgent: VecDeque<T>,
+    /// The tasks that are not urgent.
     tasks: VecDeque<T>,
     closed: bool,
 }
@@ -34,12 +36,12 @@ impl<T> Default for TaskQueue<T> {
 }
 
 impl<T> TaskQueue<T> {
-    /// Queues a task. Returns the task if the queue is closed.
+    /// Queues a task. If the queue is closed, returns the task as the error.
     pub fn push(&self, task: T) -> Result<(), T> {
         self.push_to(|state| &mut state.tasks, task)
     }
 
-    /// Queues a task ahead of all tasks that are not urgent. Returns the task if the queue is closed.
+    /// Queues a task ahead of all tasks that are not urgent. If the queue is closed, returns the task as the error.
     pub fn push_urgent(&self, task: T) -> Result<(), T> {
         self.push_to(|state| &mut state.urgent, task)
     }
@@ -62,7 +64,7 @@ impl<T> TaskQueue<T> {
     /// Waits for tasks, and takes half of the queued ones, so that other threads get the rest. Takes at least one task and at most
     /// `max_tasks`. Returns an empty list once the queue is closed.
     ///
-    /// Use this only for short tasks, because no other thread can run a task that was taken.
+    /// A `max_tasks` above one suits only short tasks, because a taken task waits for this thread even if other threads are idle.
     pub fn take_some(&self, max_tasks: usize) -> Vec<T> {
         let mut state = self.state.lock();
         while !state.closed {
@@ -79,7 +81,9 @@ impl<T> TaskQueue<T> {
         Vec::new()
     }
 
-    /// Waits until [`Self::take`] would not block. Returns false if the deadline has passed. The queue must have one consumer.
+    /// Waits until a task is queued, the queue is closed, or the deadline passes. Returns false if the deadline has passed.
+    ///
+    /// The caller must be the queue's only consumer. A push wakes only one thread, and this call takes no task.
     pub(crate) fn wait_until(&self, deadline: Instant) -> bool {
         let is_idle = |state: &mut State<T>| {
             !state.closed && state.urgent.is_empty() && state.tasks.is_empty()

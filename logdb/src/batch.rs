@@ -10,17 +10,19 @@ use crate::segment::SegmentId;
 
 /// A batch that waits for the writer thread.
 ///
-/// Each *item* describes one change of a group, such as an append or a new hard state. The appended entries are stored apart
-/// from the items, in *blocks*. The layout on disk is: header, blocks, items, padding.
+/// A batch consists of *items*, each of which describes one change of a group, such as an append or a new hard state. The appended
+/// entries are stored apart from the items, in *blocks*. The batch is written to a *segment*, which is one file of the log. Its
+/// layout there is: header, blocks, items, padding.
 #[derive(Debug)]
 pub(crate) struct PendingBatch {
+    /// The batch's number. The batches of a log are numbered consecutively.
     pub(crate) sequence: u64,
     /// Space for the header, followed by the blocks.
     buffer: PageBuffer,
     /// The encoded items.
     items: Vec<u8>,
     item_count: u32,
-    /// The bytes of blocks that compaction has copied here from an old segment.
+    /// The bytes of blocks that were copied here from an old segment, so that the old segment can be freed.
     moved_bytes: u64,
     /// The acknowledgements to send once the batch is durable, as `(shard, ticket)`. A shard is an engine worker that appends to
     /// the log, and a ticket is the number of one of its appends. Only the newest ticket of each shard is kept.
@@ -29,7 +31,7 @@ pub(crate) struct PendingBatch {
     pub(crate) appends: u32,
     /// The number of entries in those appends.
     pub(crate) entries: u64,
-    /// Whether the batch accepts no more items, because the writer relies on its length.
+    /// Whether the batch accepts no more items. The writer closes it before it checks that the batch fits into the segment.
     pub(crate) is_closed: bool,
 }
 
@@ -73,7 +75,7 @@ impl PendingBatch {
         (self.buffer.len() + self.items.len()) as u64
     }
 
-    /// Returns the size in bytes without the blocks that compaction has moved here.
+    /// Returns the size in bytes without the blocks that were copied here from an old segment.
     pub(crate) fn appended_bytes(&self) -> u64 {
         self.bytes() - self.moved_bytes
     }
@@ -107,7 +109,7 @@ impl PendingBatch {
         Bytes::copy_from_slice(&self.buffer[start..start + at.bytes as usize])
     }
 
-    /// Records that the append `ticket` of `shard` becomes durable with this batch.
+    /// Records that the append `ticket` of `shard` becomes durable with this batch. The acknowledgement is sent only then.
     pub(crate) fn acknowledge(&mut self, shard: u32, ticket: u64) {
         self.appends += 1;
         match self.acks.iter_mut().find(|(s, _)| *s == shard) {
@@ -122,8 +124,8 @@ impl PendingBatch {
         self.header(0, SegmentId(0), 0).padded_bytes()
     }
 
-    /// Returns the batch's header. `synced_through` is the last durable batch, `oldest` is the oldest segment with live items,
-    /// and `file_bytes` is the length of the segment file.
+    /// Returns the batch's header. `synced_through` is the last durable batch, `oldest` is the oldest segment that the log still
+    /// needs, and `file_bytes` is the length of the segment file.
     pub(crate) fn header(&self, synced_through: u64, oldest: SegmentId, file_bytes: u64) -> Header {
         let bytes = |n: usize| u32::try_from(n).expect("a batch of less than 4 GiB");
         Header {
@@ -142,8 +144,8 @@ impl PendingBatch {
         &self.items
     }
 
-    /// Completes the batch with its header, items and padding, and returns the bytes to write. `generation` identifies the current
-    /// use of the segment file, and seeds the checksums.
+    /// Completes the batch with its header, items and padding, and returns the bytes to write. `generation` seeds the checksums. It
+    /// differs each time that a segment file is reused, so that old batches in the file do not pass as new ones.
     pub(crate) fn seal(&mut self, header: &Header, generation: Generation) -> PageBuffer {
         let mut buffer = std::mem::take(&mut self.buffer);
         format::seal(&mut buffer, &self.items, header, generation);

@@ -8,7 +8,11 @@
 //!                                                                      └ spare-3  ┘
 //! ```
 //! A *shard* is an engine thread that runs some of the groups. A *segment* is a preallocated file that holds *batches*, each of
-//! which is one durable write. A batch holds *items*, each one change of one group, and *blocks* of encoded entries.
+//! which is one durable write. A batch holds *items*, each one change of one group, and *blocks* of encoded entries. The in-memory
+//! *index* maps a group's entries to *spans*, the parts of blocks that are neither truncated nor compacted.
+//!
+//! Batches go into the *active* segment. The *prepared* segment is the next one, and a *spare* is an unused file for a later one.
+//! A full segment is *sealed*, and gets an *index file*, which recovery reads instead of the segment.
 //!
 //! Read the modules in this order:
 //!
@@ -139,12 +143,12 @@ pub struct LogDb {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// The directory's lock, which [`LogDb::close`] releases after the last write. Each live memory map holds it too.
     lock: Mutex<Option<Arc<DirectoryLock>>>,
-    /// The segments that recovery did not read after a crash. A background thread verifies them.
+    /// The segments that recovery skipped after a crash, because they have index files. A third thread, `log-scrub`, verifies them.
     unread: Vec<SegmentId>,
 }
 
 impl LogDb {
-    /// Opens or creates the log in a directory, recovers it and starts its two threads.
+    /// Opens or creates the log in a directory, and recovers it. Starts the writer thread and the thread for background work.
     ///
     /// # Errors
     /// Each variant of [`Error`] describes its cause or remedy. After [`Error::Corrupt`], the directory is unchanged.
@@ -163,7 +167,8 @@ impl LogDb {
         options.validate()?;
         let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
         let (dir, identity) = (options.dir.clone(), options.identity);
-        // An empty log must not keep a stored incarnation, because it may have lost votes that were cast under that id.
+        // The incarnation is a random id by which peers recognize this directory. An empty log gets a new one instead of the stored
+        // one, because the log may have lost votes that were cast under the stored id.
         let renew = |incarnation| match origin {
             IncarnationOrigin::Generated => Ok(incarnation),
             IncarnationOrigin::Stored => directory::renew(&dir, identity),
@@ -202,7 +207,7 @@ impl LogDb {
     }
 
     /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator
-    /// does. `options.dir` is not used.
+    /// does. `incarnation` is the value for [`LogDb::incarnation`]. `options.dir` is not used.
     ///
     /// # Errors
     /// As [`LogDb::open`].
@@ -215,7 +220,7 @@ impl LogDb {
         Ok((Arc::new(log), writer))
     }
 
-    /// Recovers the log on `disk`. `incarnation` is the directory's random id. If the log is empty, `renew` returns the id to use.
+    /// Recovers the log on `disk`. `incarnation` is the directory's random id. If the log is empty, `renew(incarnation)` replaces it.
     fn recover(
         disk: Arc<dyn Disk>,
         incarnation: u64,
@@ -233,6 +238,7 @@ impl LogDb {
             index_files: IndexFileUse::Used,
         };
         let scan = scanner.scan()?;
+        // A log that an operator has repaired does not count as empty, even if it has no batch.
         let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
         let incarnation = if is_empty {
             renew(incarnation)?
@@ -356,8 +362,9 @@ impl LogDb {
         }
     }
 
-    /// Writes the pending batches, stops the threads and unlocks the directory. Blocks that were read from full segments keep the
-    /// directory locked until they are dropped. Later appends are refused, but reads still work. The call is idempotent.
+    /// Writes the pending batches, stops the threads and unlocks the directory. Blocks that were read from full segments refer to
+    /// memory maps, and keep the directory locked until they are dropped. Later appends are refused, but reads still work. The call is
+    /// idempotent.
     pub fn close(&self) {
         self.shared.state.close(|state| state.closing = true);
         self.shared.reserve.stop();
@@ -397,9 +404,9 @@ fn prepare(
     options: &Options,
 ) -> Result<Recovered, Error> {
     let spares = clean_up(&disk, options)?;
+    // The segments that the log no longer needs, with their lengths. The length decides whether a file can be reused as a spare.
     let mut dead = Vec::new();
     for id in scan.dead {
-        // The segment is no longer needed. Its length decides whether its file is kept for reuse, as a spare.
         let file = disk.open(&id.file_name()).and_then(|file| file.len());
         dead.push((id, file.map_err(Error::io("opening a segment"))?));
     }
@@ -413,6 +420,7 @@ fn prepare(
         ready: None,
         indexed: prune_index_files(&scan.index_files, &*disk)?,
     };
+    // Deletes the record of earlier repairs, if they are all obsolete.
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
         // `is_closed` means that the log was shut down cleanly, so that its tail cannot be torn.
@@ -430,9 +438,10 @@ fn prepare(
             .map_err(Error::io("syncing the log directory"))?;
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, wanted);
+    // The last element belongs to the active segment. `is_stored` means that recovery has read the index file instead of the segment.
+    // After a crash, that applies to the active segment only if it was full, and is active again because its successor has no valid
+    // batch.
     let active = scan.index_files.pop();
-    // Recovery has read the index file instead of the segment if `is_stored` is set. That includes the active segment if it was
-    // full, and became active again because its successor has no valid batch.
     let is_active_unread = active.as_ref().is_some_and(|a| a.is_stored) && !scan.is_closed;
     let index_file = active.map(|active| active.index_file);
     let index_file = index_file.or(is_empty.then(IndexFile::default));
@@ -443,7 +452,7 @@ fn prepare(
         let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
         scan.table.push(segment);
     }
-    // A full (sealed) segment without an index file gets one. After a crash, the unread segments are verified later.
+    // A sealed segment without a stored index file gets one. After a crash, a segment with one is verified later, in the background.
     let mut unread = Vec::new();
     for sealed in scan.index_files {
         let file_bytes = scan.table.file_bytes(sealed.segment);
@@ -476,6 +485,7 @@ fn prune_index_files(
     known: &[IndexedSegment],
     disk: &dyn Disk,
 ) -> Result<BTreeSet<SegmentId>, Error> {
+    // The last segment in `known` is the active one.
     let sealed = known.iter().rev().skip(1);
     let kept: BTreeSet<_> = sealed.filter(|o| o.is_stored).map(|o| o.segment).collect();
     let names = disk.list().map_err(Error::io("listing segments"))?;
@@ -545,7 +555,7 @@ impl Log for LogDb {
         self.shared.state.put(|state| {
             state.check_open()?;
             state.append(&batch, packed, batch_bytes);
-            self.shared.update_is_behind(state); // updates `is_behind`, which makes `room` report a busy log
+            self.shared.update_is_behind(state); // `room` reports a busy log while too many bytes are pending
             Ok(())
         })
     }
@@ -584,12 +594,13 @@ impl Log for LogDb {
         }
     }
 
-    /// Whether the disk has reserved space for a few small entries, even if it is otherwise full.
+    /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk.
     fn has_reserve(&self) -> bool {
         self.shared.reserve.has_space_for(Priority::Control)
     }
 
-    /// Whether a full disk still accepts this group's entries, because its quorum needs them to free space.
+    /// Whether this group's entries still fit, even if `room` reports a full disk. That exception applies only to a group that cannot
+    /// commit without this node, because it could otherwise not commit the deletions that free space.
     fn has_reserve_for(&self, group: GroupId) -> bool {
         self.account().is_needed_by(group) && self.shared.reserve.has_space_for(Priority::Freeing)
     }

@@ -1,7 +1,9 @@
 //! Optional compression of the blocks of entries in the log.
 //!
-//! A block is stored as its leader encoded it, unless compression is enabled and makes it shorter. The block's *item*, its
-//! metadata record in the log, holds the stored and the uncompressed length. Equal lengths mean that the block is not compressed.
+//! A *block* is a run of consecutive entries of one group, as the group's leader encoded them. It is stored unchanged, unless
+//! compression is enabled and makes it shorter. The log also stores a metadata record for each block ([`BlockItem`]), with the
+//! stored and the uncompressed length. Equal lengths mean that the block is not compressed.
+//!
 //! The checksum covers the uncompressed block, so a read verifies it after decompression.
 #![cfg_attr(
     not(test),
@@ -20,7 +22,7 @@ const MAX_RATIO: usize = 255;
 /// How the blocks of entries are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Compression {
-    /// Blocks are stored uncompressed, so they can be read from a full segment file without a copy.
+    /// Blocks are stored uncompressed, so they can be read from a memory-mapped log file without a copy.
     #[default]
     None,
     /// Each block is compressed separately with LZ4, which costs time at each append and each read.
@@ -34,6 +36,7 @@ pub(crate) struct Packed {
 }
 
 impl Packed {
+    /// Compresses `block` if compression is enabled and makes it shorter.
     #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
     pub(crate) fn new(block: &Block, compression: Compression) -> Self {
         let mut packed = Self {
@@ -51,7 +54,8 @@ impl Packed {
     }
 }
 
-/// Returns the stored form of all blocks of these writes, in order. The result is empty if compression is off.
+/// Returns the stored form of all blocks of these writes, in order. The result is empty if compression is off, because the caller
+/// then stores the blocks unchanged.
 pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packed> {
     match compression {
         Compression::None => Vec::new(),

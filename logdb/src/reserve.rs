@@ -1,19 +1,24 @@
-//! Prepares segment files in advance. Before the active segment is full, the next one exists under its final name, and a spare
-//! file exists for the one after that.
+//! Prepares the log's files, the *segments*, in advance. The *writer* appends *batches* (durable writes) to the *active* segment.
+//! Before that segment is full, a background thread provides two unused files:
 //!
-//! Invariant: **new entries are accepted only while both files exist, or can be created without using
-//! [`Options::min_free_bytes`](crate::Options::min_free_bytes)**. If the disk fills up, the entries that were already accepted fit
-//! into one of the two files. The other file remains for hard states, truncations and compactions. Otherwise: 1. entries fill the
-//! last segment; 2. a compaction that would free ten segments is queued behind them; 3. the log waits for space until an operator
-//! deletes something.
+//! - The *next segment* has its final name `<id>.seg`, and the directory is synced. Switching to it costs the writer no I/O.
+//! - A *spare*, named `spare-N.seg`, becomes the segment after that.
 //!
-//! The [`Account`] tracks the volume's free space. All spares but one are deleted as soon as other work needs their space.
+//! Invariant: **new entries are accepted only while both files exist, or can be created while
+//! [`Options::min_free_bytes`](crate::Options::min_free_bytes) stay free**. If the disk fills up, the entries that were already
+//! accepted fit into one of the two files. The other file remains for hard states, truncations and compactions. Otherwise:
 //!
-//! The background thread gives each file its final name and syncs the directory in advance, so switching to the next segment
-//! costs the writer no I/O. A freed segment is renamed to `spare-N.seg`, and a spare to `<id>.seg`. A new file is created as
-//! `new.tmp`, and renamed once its length is synced.
+//! 1. Entries fill the last segment.
+//! 2. A compaction that would free ten segments is queued behind them.
+//! 3. The log waits for space until an operator deletes something.
 //!
-//! This module also writes the index files of full segments, and deletes each one before its segment's file is reused.
+//! A spare is either a freed segment that was renamed, or a new file. A new file is created as `new.tmp`, and renamed once its
+//! length is synced. Spares beyond the first are optional, and are deleted as soon as other work needs their space.
+//!
+//! The [`Account`] tracks the volume's free space. It refuses work of a lower [`Priority`] earlier as the volume fills up.
+//!
+//! This module also writes the *index file* of each full segment, which recovery reads instead of that segment. It deletes the
+//! index file before the segment's file is reused.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,6 +65,7 @@ struct QueuedIndexFile {
     segment: SegmentId,
     file_bytes: u64,
     index_file: IndexFile,
+    /// Whether the segment is full, or the log was shut down in it.
     ending: Ending,
 }
 
@@ -74,9 +80,9 @@ pub(crate) enum Reuse {
 /// The state of the prepared segment and the spares after a round of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PoolStatus {
-    /// The next segment and one spare exist, and no more are wanted.
+    /// The next segment and one spare exist, and no more spares are configured.
     Complete,
-    /// The required files exist. Optional spares exist or are wanted too, so the free space must be checked periodically.
+    /// The required files exist. Optional spares exist or may be created later, so the free space must be checked periodically.
     Optional,
     /// A spare was made, and the next round may make another.
     Growing,
@@ -104,7 +110,8 @@ struct WorkQueue {
 struct FilePool {
     spares: Vec<String>,
     next_spare: u64,
-    /// The account's count of refused space requests at the last round. An increase means that the spares' space is needed.
+    /// The account's count of refused requests for space, as of the last round of background work. An increase means that other work
+    /// needs the space of the optional spares.
     refusals: u64,
     /// The segments that have an index file.
     indexed: BTreeSet<SegmentId>,
@@ -113,6 +120,7 @@ struct FilePool {
 /// The files that recovery finds besides the segments in use.
 pub(crate) struct ExistingFiles {
     pub(crate) spares: Vec<String>,
+    /// The next segment, if an earlier process has prepared it.
     pub(crate) ready: Option<Prepared>,
     /// The full segments that have an index file.
     pub(crate) indexed: BTreeSet<SegmentId>,
@@ -121,8 +129,10 @@ pub(crate) struct ExistingFiles {
 /// The files that are kept ready for the writer: the next segment and the spares.
 pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
+    /// The random id of the log's directory.
     incarnation: u64,
     segment_bytes: u64,
+    /// The number of spares above which a freed segment is deleted instead of kept.
     max_spares: usize,
     /// The number of spares to create in advance.
     preallocated: usize,
@@ -130,6 +140,7 @@ pub(crate) struct Reserve {
     queue: Mutex<WorkQueue>,
     pool: Mutex<FilePool>,
     wake: Condvar,
+    /// The last result of [`Self::refresh_space`].
     has_space: AtomicBool,
     /// Whether the last round failed to prepare a file, although the account had space for it.
     creation_failed: AtomicBool,
@@ -301,9 +312,9 @@ impl Reserve {
         Ok(next)
     }
 
-    /// Prepares a segment on the caller's thread. `small` is a prepared file that is too small, and becomes a spare
-    /// or is deleted. The new file may use the last free bytes of the disk, because its batch was already accepted
-    /// and blocks all later ones.
+    /// Prepares segment `id` on the writer's thread, because no suitable file is ready. `small` is a prepared file that is too small,
+    /// and becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the batch that waits for it
+    /// was already accepted and blocks all later ones.
     fn replace(
         &self,
         pool: &mut FilePool,
@@ -349,11 +360,13 @@ impl Reserve {
         Ok(Prepared::new(id, file, bytes))
     }
 
+    /// Allocates a file of `bytes` under the name [`TMP`]. The account sets that space aside meanwhile.
     fn create(&self, bytes: u64) -> io::Result<()> {
         let _claim = self.account.claim(Priority::Accepted, bytes)?;
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
+    /// Recycles all freed segments. After an error, the remaining ones stay queued.
     fn recycle_retired(&self, pool: &mut FilePool) -> io::Result<()> {
         let mut retired = std::mem::take(&mut self.queue.lock().retired).into_iter();
         while let Some((id, bytes, reuse)) = retired.next() {
@@ -367,6 +380,7 @@ impl Reserve {
         Ok(())
     }
 
+    /// Deletes a freed segment's index file. Then renames the segment to a spare, or deletes it if it is unsuitable or not needed.
     fn recycle(
         &self,
         pool: &mut FilePool,
@@ -407,6 +421,7 @@ impl Reserve {
         made
     }
 
+    /// Recycles the freed segments, prepares the next segment if it is missing, and creates at most one spare.
     fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
         self.recycle_retired(pool)?;
         self.account.measure();
@@ -424,7 +439,7 @@ impl Reserve {
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
-        // The empty arms go on to create a spare: the required first one, or an optional one while space is plentiful.
+        // The two empty arms go on to create a spare: the required first one, or an optional one while space is plentiful.
         match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => {
                 return Ok(PoolStatus::NoSpace);
@@ -441,7 +456,7 @@ impl Reserve {
         Ok(PoolStatus::Growing)
     }
 
-    /// Deletes all spares but one if the account needs their space, and returns whether it does.
+    /// Deletes all spares but one if other work needs disk space. Returns whether other work needs it.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
         // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
         let is_space_needed = self.account.should_free_space(&mut pool.refusals);
@@ -491,6 +506,7 @@ fn ignore_missing(error: io::Error) -> io::Result<()> {
 }
 
 impl FilePool {
+    /// Returns an unused file name for a spare.
     fn new_name(&mut self) -> String {
         let name = format!("spare-{}.seg", self.next_spare);
         self.next_spare += 1;

@@ -1,4 +1,6 @@
 //! A report of the log's disk usage by group, for operators whose disk is filling up.
+//!
+//! All groups share one log, which is a sequence of files called *segments*. Only the newest one, the *active* segment, is written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use crate::segment::Segment;
 pub struct LogSpace {
     /// The total size of the segments in use, in bytes.
     pub file_bytes: u64,
-    /// The *live* bytes in those segments: the bytes that some group still needs.
+    /// The bytes in those segments that some group still needs. Such bytes are called *live*.
     pub live_bytes: u64,
     /// The bytes of each group's live entries. Groups without entries are omitted.
     pub groups: BTreeMap<GroupId, u64>,
@@ -37,6 +39,7 @@ impl LogDb {
         let state = self.shared.state.lock();
         let (file_bytes, live_bytes) = state.table.used_and_live_bytes();
         let active = state.table.active().id;
+        // The sequence number of the last write in the oldest segment. It is `None` if that segment is still active.
         let oldest_segment_end = {
             let oldest = state.table.iter().next().filter(|s| s.id != active);
             oldest.map(Segment::last_sequence)
@@ -47,12 +50,12 @@ impl LogDb {
             ..LogSpace::default()
         };
         for (id, group) in state.index.groups_from(GroupId(0)) {
-            let (all, oldest) = group.needed_bytes(oldest_segment_end);
-            if all > 0 {
-                space.groups.insert(id, all);
+            let (entry_bytes, bytes_in_oldest) = group.needed_bytes(oldest_segment_end);
+            if entry_bytes > 0 {
+                space.groups.insert(id, entry_bytes);
             }
-            if oldest > space.pinned_by.map_or(0, |pin| pin.1) {
-                space.pinned_by = Some((id, oldest));
+            if bytes_in_oldest > space.pinned_by.map_or(0, |pin| pin.1) {
+                space.pinned_by = Some((id, bytes_in_oldest));
             }
         }
         drop(state);

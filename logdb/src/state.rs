@@ -1,8 +1,12 @@
-//! The in-memory state that appends, reads and the writer share. One lock protects it, and is not held during block I/O.
+//! The in-memory state of the log, which appends, reads and the writer share. One lock protects it, and is not held during I/O on
+//! entries.
 //!
-//! An append adds *items*, each of which describes one change to a group, to a *pending batch* and to the index. The writer
-//! stores each batch in a segment file with one write and one sync. The index maps a group's entries to *spans*: a span is the
-//! part of one stored block of entries that is neither truncated nor compacted.
+//! An append consists of *items*, each of which describes one change to a group. Appended entries come in *blocks*, which are
+//! encoded runs of consecutive entries. The items and blocks go into a *pending batch*. The *writer* stores each batch in a
+//! *segment* (one file of the log) with one write and one sync. Batches have consecutive sequence numbers.
+//!
+//! Each item also updates the in-memory *index* at once. The index maps a group's entries to *spans*: a span is the part of one
+//! block that is neither truncated nor compacted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -51,14 +55,15 @@ pub(crate) struct State {
     pub(crate) pending: VecDeque<PendingBatch>,
     /// The sequence number for the next new batch.
     pub(crate) next_sequence: u64,
-    /// All batches up to this one are on stable storage.
+    /// The sequence number up to which all batches are on stable storage.
     pub(crate) durable: u64,
     /// The oldest segment that the log still needs, according to the newest durable batch header.
     pub(crate) oldest_published: SegmentId,
-    /// The same value according to the previous header. Older segments may be freed, as the module `compact` explains.
+    /// The oldest needed segment according to the header before that one. Only segments older than this may be freed, because
+    /// recovery may still discard the newest batch (see the module `compact`).
     pub(crate) oldest_confirmed: SegmentId,
-    /// Whether the newest durable batch has items, and is the last one on disk. Each header records which earlier batches were
-    /// synced. Until a later header *proves* this for a batch, recovery cannot tell damage to it from a torn write.
+    /// Whether the last batch on disk has items. Each header records which earlier batches were synced, and so *proves* them durable.
+    /// The last batch has no such proof yet, so recovery could not tell damage to it from a torn write.
     pub(crate) is_tail_unproven: bool,
     /// The write error that has fenced (permanently stopped) the log.
     pub(crate) fenced: Option<Arc<io::Error>>,
@@ -66,19 +71,19 @@ pub(crate) struct State {
     pub(crate) is_writer_claimed: bool,
     /// Whether the log's thread sleeps with a timeout, after which it writes a header that proves the newest batch durable.
     pub(crate) is_idle_timer_armed: bool,
-    /// Whether the compactor may have work.
+    /// Whether the background work that frees old segments may have something to do.
     pub(crate) is_compaction_due: bool,
     pub(crate) closing: bool,
     /// The groups that recovery has found, until the engine takes them.
     pub(crate) stored: Vec<StoredGroup>,
-    /// The batch in flight, and the most recently written ones.
+    /// The batch that is being written, and the most recently written ones.
     pub(crate) cache: BatchCache,
     /// The emptied vectors of a written batch, whose allocations the next batch reuses.
     pub(crate) spare_vectors: SpareVectors,
 }
 
 impl State {
-    /// Creates the state after a recovery that ended with batch `durable`.
+    /// Creates the state after a recovery. `durable` is the last recovered batch, and `oldest` is the oldest needed segment.
     pub(crate) fn new(index: Index, table: SegmentTable, durable: u64, oldest: SegmentId) -> Self {
         Self {
             stored: index.stored_groups(),
@@ -115,8 +120,8 @@ impl State {
         LogError::Fenced(fenced.unwrap_or_else(|| Arc::new(closed())))
     }
 
-    /// Adds a shard's writes to the pending batch and the index. When they are durable, the log's observer is notified with the
-    /// shard's sequence number for them (its ticket).
+    /// Adds the writes of a shard (an engine thread) to the pending batches and the index. `batch` is the shard's list of writes, and
+    /// not a batch of the log. When the writes are durable, the log's observer is told `batch.ticket`, the shard's number for them.
     pub(crate) fn append(&mut self, batch: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
         self.append_writes(&batch.writes, packed, batch_bytes);
         let pending = self.make_pending(0, u64::MAX); // the last batch, whatever its size
@@ -151,8 +156,8 @@ impl State {
         }
     }
 
-    /// Returns the batch that accepts appends. Starts a new one if `more` bytes would exceed `batch_bytes`. One group's write is
-    /// atomic, so it never spans batches.
+    /// Returns the pending batch that takes the next `more` bytes. Starts a new batch if the last one is closed, or has items and
+    /// would grow beyond `batch_bytes`. The caller asks once for a group's whole write, which must be in one batch to be atomic.
     pub(crate) fn make_pending(&mut self, more: u64, batch_bytes: u64) -> &mut PendingBatch {
         let is_small = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
         let fits = |p: &PendingBatch| !p.is_closed && is_small(p);
@@ -169,6 +174,7 @@ impl State {
         self.pending.back_mut().expect("just made sure")
     }
 
+    /// Converts one group's write to items, and adds them to the last pending batch.
     fn push_write(&mut self, write: &GroupWrite, packed: &mut impl Iterator<Item = Packed>) {
         let group = write.group;
         if write.remove {
@@ -179,6 +185,7 @@ impl State {
         }
         if let Some((index, term)) = write.restart_after {
             // A snapshot replaces the log: all entries are removed, and the log continues after `index`.
+            // `compacted` is the index and the term of the last compacted entry.
             let first = self.index.group(group).map(|g| g.state.compacted.0.next());
             self.push(
                 group,
@@ -204,6 +211,7 @@ impl State {
         }
     }
 
+    /// Adds the item that compacts a group's log up to `index`, unless the log is compacted that far already.
     fn push_compact(&mut self, group: GroupId, index: LogIndex) {
         let stored = self.index.group(group);
         let term = stored.map(|g| g.term_of(index)).unwrap_or_default();
@@ -212,6 +220,7 @@ impl State {
         }
     }
 
+    /// Adds the item that appends a block. The block may overwrite entries, but must not leave a gap or start at a compacted entry.
     fn push_block(&mut self, group: GroupId, item: BlockItem, bytes: &Bytes) {
         let stored = self.index.group(group);
         let last = stored.map(Group::last).unwrap_or_default();
@@ -224,7 +233,7 @@ impl State {
         self.push(group, &Item::Append(item), Some(bytes));
     }
 
-    /// Adds one item to the pending batch and the index. Appends and compaction both use this.
+    /// Adds one item to the last pending batch and the index. Items that are moved out of an old segment also pass through here.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) {
         let pending = self.pending.back_mut().expect("make_pending was called");
         let sequence = pending.sequence;
@@ -269,7 +278,7 @@ impl State {
         Ok(found)
     }
 
-    /// Returns a copy of a block in a pending batch.
+    /// Returns a copy of the block at this position, if its batch is still pending.
     fn pending(&self, at: Position) -> Option<Bytes> {
         let first = self.pending.front()?.sequence;
         let nth = usize::try_from(at.sequence.checked_sub(first)?).ok()?;
@@ -283,10 +292,11 @@ impl State {
             Source::Memory(bytes)
         } else {
             let position = self.table.locate(span.at.sequence);
-            let (bytes, batch) = position.expect("a block that is not in memory was written");
+            let (bytes, batch_offset) =
+                position.expect("a block that is not in memory was written");
             Source::Segment {
                 bytes,
-                offset: batch + u64::from(span.at.offset),
+                offset: batch_offset + u64::from(span.at.offset),
             }
         };
         BlockRead {
@@ -340,7 +350,7 @@ impl BlockRead {
                 let read = match bytes {
                     segment::Contents::Mapped(map, file) => match map.get(*offset, count) {
                         Ok(Some(bytes)) => Ok(bytes),
-                        Ok(None) => copy(file.as_ref(), *offset, count),
+                        Ok(None) => copy(file.as_ref(), *offset, count), // the kernel cannot map the range now
                         Err(error) => Err(error),
                     },
                     segment::Contents::InFile(file) => copy(file.as_ref(), *offset, count),
@@ -369,6 +379,7 @@ impl BlockRead {
     }
 }
 
+/// Reads `count` bytes at `offset` into a new buffer.
 fn copy(file: &dyn DiskFile, offset: u64, count: usize) -> io::Result<Bytes> {
     let mut read = vec![0; count];
     file.read_exact_at(&mut read, offset)?;

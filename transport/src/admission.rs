@@ -1,12 +1,15 @@
 //! Decides which nodes may connect and stay connected.
 //!
 //! A handshake proves an identity only at one moment. A peer can prolong its handshake, so the identity is verified again at
-//! the end. Each connection then watches [`Admission::revoked`]. A connection that only announces an address needs no watch,
-//! because it ends with its handshake.
+//! the end ([`Admission::verify`]). A connection that stays open then waits on [`Admission::revoked`], and closes when that returns.
+//! A connection that only announces an address need not, because it ends with its handshake.
 //!
-//! A cluster registers its nodes in a metadata group, the *directory*. A node is *enrolled* once the directory has bound its id to
-//! its *incarnation*, the random id of its disk. The *roster* lists these bindings. An enrolled node exchanges Raft traffic only
-//! with peers that its roster admits.
+//! A cluster may also register its nodes:
+//!
+//! - The *directory* is the Raft group that holds the cluster's metadata. It is not a file system directory.
+//! - A node's *incarnation* is the random id of its disk. It changes when the disk is wiped.
+//! - A node is *enrolled* once the directory has bound the node's id to its incarnation.
+//! - The *roster* is a node's copy of these bindings. An enrolled node exchanges Raft traffic only with peers that its roster admits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,17 +31,19 @@ use crate::ports::Dialler;
 use crate::standby::Standbys;
 use crate::twin::Twin;
 
-/// How often the dates of a connection's certificates are checked. A timer for their expiry would miss a step of the clock.
+/// How often the dates of a connection's certificates are checked. A single timer for their expiry would miss a jump of the wall
+/// clock.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of peers whose IP address is remembered.
 const MAX_KNOWN_PEERS: usize = 1024;
 
-/// The admission state of a node: the refused nodes, the roster, and the addresses of admitted peers.
+/// The state by which a node admits peers. It also holds the state for reaching them (`book`, `dialler` and `standbys`).
 pub struct Admission {
+    /// The nodes that are banned from connecting.
     refused: watch::Sender<BTreeSet<NodeId>>,
-    /// The IP address from which each peer completed its last handshake.
+    /// The IP address from which each peer completed its last handshake. The listener reserves some handshake capacity for these.
     peer_ips: Mutex<BTreeMap<NodeId, IpAddr>>,
-    /// `None`: this node is not enrolled.
+    /// `None` if this node is not enrolled.
     roster: watch::Sender<Option<Roster>>,
     /// The addresses of the enrolled nodes.
     pub(crate) book: AddressBook,
@@ -48,9 +53,9 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: Twin,
-    /// When this node last met an enrolled peer without being enrolled.
+    /// When this node last met an enrolled peer without being enrolled itself. Such a peer normally refuses this node.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
-    /// While this is set, all nodes are refused.
+    /// While this is set, all nodes are refused. A node can start in this state, until its application ends the isolation.
     pub(crate) is_isolated: AtomicBool,
 }
 
@@ -84,7 +89,8 @@ impl Admission {
         self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
     }
 
-    /// Checks that Raft messages and snapshots may be exchanged with a peer.
+    /// Checks that Raft messages and snapshots may be exchanged with a peer. `directory` is the id of the directory by which the peer
+    /// claims to be enrolled. A node that is not enrolled admits every peer.
     pub(crate) fn check_enrolment(
         &self,
         node: NodeId,
@@ -112,12 +118,13 @@ impl Admission {
         NotAdmitted::OtherIncarnation(node).into()
     }
 
+    /// Replaces the set of banned nodes. Their open connections end.
     pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {
         self.peer_ips.lock().retain(|node, _| !nodes.contains(node));
         self.refused.send_replace(nodes);
     }
 
-    /// Fails if `node` is refused, or if this process refuses all peers because another process owns its node id.
+    /// Fails if `node` is banned, if this node is isolated, or if this process refuses all peers because another one owns its node id.
     pub(crate) fn check(&self, node: NodeId) -> Result<(), Error> {
         if self.refused.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
@@ -140,7 +147,8 @@ impl Admission {
         self.check(node)
     }
 
-    /// Whether a connection has no TLS, and this node has a listener that allows that. With TLS, the chain is never empty.
+    /// Whether the connection with this `chain` has no TLS, and this node has a listener that allows that. An empty chain means
+    /// that the connection has no TLS.
     fn is_plain(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.is_empty() && self.dialler.ports.has_plain()
     }
@@ -176,6 +184,7 @@ impl Admission {
     }
 }
 
+/// Waits until `chain` no longer verifies, because it has expired or the trusted certificates were reloaded.
 async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Error {
     let Credentials::Certificates(certificates) = credentials else {
         return std::future::pending().await;
@@ -192,8 +201,8 @@ async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'
     }
 }
 
-/// Waits until a certificate is outside its validity period. Between two reloads of the certificate files, only expiry can
-/// invalidate a chain. Verifying all signatures at each check would take most of an idle node's CPU time.
+/// Waits until a certificate is outside its validity period. Only the dates are checked, because nothing else can invalidate a chain
+/// between two reloads of the certificate files. Verifying all signatures each time would take most of an idle node's CPU time.
 async fn wait_until_expired(chain: &[CertificateDer<'_>]) {
     let is_current = |certificate: &CertificateDer<'_>| {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())

@@ -1,17 +1,20 @@
 //! Standby connections reach a node that can dial but cannot be dialled, for example behind a host firewall.
 //!
-//! The node opens an idle connection to its peer in advance. If the peer's own dial fails, the peer runs its handshake on that
-//! connection instead, in the role of the dialler:
+//! Such a node opens an idle connection to its peer in advance: it *offers* the connection. If the peer's own dial fails, the peer
+//! runs its handshake on that connection instead, in the role of the dialler:
 //!
 //! ```text
-//! node                                  peer
-//!   request: TAG                   ─▶
-//!                                  ◀─   TAG; keeps the connection
-//!                                  ◀─   a hello of any kind, when its own dial has failed
-//!   accepts, and offers another
+//! node that cannot be dialled                 peer
+//!   dials, and sends TAG                ─▶
+//!                                       ◀─    responds with TAG, and keeps the connection
+//!                                       ◀─    when its own dial has failed: sends its hello, the first message of a handshake
+//!   accepts, and offers a new connection
 //! ```
-//! A node offers one such connection to each peer if it is enrolled in a cluster ([`multiraft_engine::enrolment`]), or if it has
-//! [`PeerPorts`](crate::ports::PeerPorts). A peer with an older version sends another response, and does not keep the connection.
+//! A node does not know in advance whether it can be dialled. It offers one connection to each peer if it is registered in a cluster
+//! ([`multiraft_engine::enrolment`]), or if it listens on etcd peer URLs ([`PeerPorts`](crate::ports::PeerPorts)). A peer with an
+//! older version does not respond with `TAG`, and does not keep the connection.
+//!
+//! [`offer_forever`] is the offering side, and [`Standbys`] is the peer's side.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +43,7 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
 /// The timeout for obtaining a standby connection and completing the handshake on it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The minimum time between two warnings about the offers to one peer.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of peers whose standby connections are kept.
 const MAX_PEERS: usize = 64;
@@ -48,6 +52,7 @@ const MAX_PEERS: usize = 64;
 #[derive(Default)]
 pub(crate) struct Standbys {
     offers: Mutex<BTreeMap<NodeId, Offer>>,
+    /// Signalled at each new offer.
     offered: Notify,
 }
 
@@ -55,6 +60,7 @@ pub(crate) struct Standbys {
 struct Offer {
     /// `None` once a dial has used the connection.
     stream: Option<Stream>,
+    /// When the offer arrived.
     at: Instant,
     /// Whether the last connection to the peer used a standby connection.
     is_needed: bool,
@@ -79,7 +85,8 @@ impl Standbys {
         self.offered.notify_waiters();
     }
 
-    /// Takes the peer's standby connection. If that is used up and the last dial depended on it, waits for the next offer.
+    /// Takes the peer's standby connection. If a dial has already taken it, and the peer was last reached that way, waits for the
+    /// peer's next offer.
     async fn take(&self, peer: NodeId) -> Option<Stream> {
         loop {
             let offered = self.offered.notified();
@@ -95,7 +102,8 @@ impl Standbys {
         }
     }
 
-    /// Returns the result of the `direct` dial. If that fails or is slow, also runs `initiate` on the peer's standby connection.
+    /// Connects to a peer. Runs the `direct` dial first. If that fails or is slow, also runs `initiate`, the dialler's side of the
+    /// handshake, on the peer's standby connection. `address` is used only in the warning.
     pub async fn dial_with_fallback<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (NodeId, &PeerAddress),
@@ -134,8 +142,8 @@ impl Standbys {
     }
 }
 
-/// Keeps a standby connection open to a peer, for as long as that peer is a member of one of this node's groups (`is_named`).
-/// Each connection that the peer uses is passed to `accept`.
+/// Keeps a standby connection open to the peer of `link`, for as long as one of this node's groups lists that peer as a member
+/// (`is_named`). Each connection that the peer uses is passed to `accept`, with the peer's hello.
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
     let (common, peer) = (&link.common, link.node);
     let (mut backoff, mut warned) = (common.config.backoff(), None::<Instant>);
@@ -156,7 +164,7 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
                         }
                         accept(stream, hello);
                     }
-                    Ok(None) if link.is_named() => {}
+                    Ok(None) if link.is_named() => {} // the connection has expired unused, and is replaced
                     Ok(None) => return,
                     Err(error) => break error,
                 }

@@ -1,6 +1,8 @@
 //! Detects a *twin*: another process that runs under this node's id.
 //!
-//! A peer accepts only the first process that connects with an id. That rule alone does not protect a live member:
+//! A node that has lost its disk may ask a group to replace the member that has its id. That member must not be alive. A peer
+//! accepts only the first process that connects with an id, and refuses a second one as a *duplicate*. That rule alone does not
+//! protect a live member:
 //!
 //! 1. A second process starts with the member's id and an empty disk.
 //! 2. The leader restarts, and the second process connects first.
@@ -9,10 +11,10 @@
 //! A process therefore dials a member's recorded address before it asks to replace that member. The dial has three outcomes:
 //!
 //! - It reaches the process itself. The replacement may proceed.
-//! - It reaches a twin, which is the real member. The process then *yields*: it closes and refuses all connections for a while. It
-//!   would otherwise lock the member out after the member's next restart.
-//! - It reaches neither. The member may only be restarting, so the replacement proceeds only if the process has never detected a
-//!   twin, or after an explicit Join request.
+//! - It reaches a twin, which is the real member. This process then *yields*: it closes and refuses all connections for a while. It
+//!   would otherwise connect first after the member's next restart, and lock the member out.
+//! - It reaches neither. The member may only be restarting, so the replacement proceeds only if this process has never detected a
+//!   twin, or if the operator has explicitly requested the join.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,9 +32,10 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// How long a detection or a dial's result stays valid (its lifetime), as a multiple of the maximum backoff.
+/// The *lifetime* is the time for which the detection of a twin, or the result of a dial, stays valid. This is its length as a
+/// multiple of the maximum delay between two connection attempts.
 const LIFETIME_BACKOFFS: u32 = 2;
-/// How long a process yields, as a multiple of that lifetime. The process dials again within this time.
+/// How long a process yields, as a multiple of the lifetime. It exceeds one lifetime, so that the next dial can extend it.
 const YIELD_LIFETIMES: u32 = 3;
 
 /// This process's evidence of a twin.
@@ -42,7 +45,7 @@ pub(crate) struct Twin {
     detected_at: Mutex<Option<Instant>>,
     /// The number of dials that have reached the twin.
     times_reached: AtomicU64,
-    /// This node's id, and the time until which this process yields to the real member.
+    /// This node's id (for the error), and the time until which this process yields. `None` if it has never yielded.
     yields: watch::Sender<Option<(NodeId, Instant)>>,
     /// The latest dial of each address.
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
@@ -50,10 +53,11 @@ pub(crate) struct Twin {
     warnings: Throttle,
 }
 
+/// The state of a dial that checks who listens at an address.
 enum Dial {
     Running,
-    /// Holds the result and the time of its first use. The lifetime starts at that use, because with a long election timeout the
-    /// result could otherwise expire between two of the caller's requests.
+    /// Holds the result, and the time at which [`is_duplicate_ruled_out`] first used it. The lifetime starts at that use. The calls
+    /// can be an election timeout apart, so a lifetime that started earlier could end before any call has seen the result.
     Ended(Listener, Option<Instant>),
 }
 
@@ -69,7 +73,7 @@ enum Listener {
 }
 
 impl Twin {
-    /// Records that a twin exists, and logs a warning.
+    /// Records any sign of a twin, such as a peer's refusal of this process as a duplicate, and logs a warning.
     pub(crate) fn on_duplicate_detected(&self) {
         *self.detected_at.lock() = Some(Instant::now());
         if self.warnings.pass().is_some() {
@@ -77,7 +81,7 @@ impl Twin {
         }
     }
 
-    /// Records that a dial has reached the twin.
+    /// Records that a dial has reached the twin itself. The handshake calls this.
     pub(crate) fn on_duplicate_reached(&self) {
         self.times_reached.fetch_add(1, Ordering::Relaxed);
         self.on_duplicate_detected();
@@ -91,7 +95,7 @@ impl Twin {
         }
     }
 
-    /// Waits until [`Self::check`] fails.
+    /// Waits until this process yields, and returns the error of [`Self::check`].
     pub(crate) async fn yielded(&self) -> Error {
         let mut changes = self.yields.subscribe();
         loop {
@@ -117,7 +121,8 @@ pub(crate) fn has_recent_evidence(common: &Common) -> bool {
     is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
-/// Whether a recent dial of `address` has ruled out a twin. If there is no recent result, starts a dial and returns false.
+/// Whether a recent dial of `address`, the member's recorded address, has ruled out a twin. If there is no recent result, starts a
+/// dial and returns false, and the caller asks again later. `is_join_requested` says that the operator has requested the join.
 pub(crate) fn is_duplicate_ruled_out(
     common: &Arc<Common>,
     links: &Links,
@@ -152,7 +157,8 @@ async fn dial(common: Arc<Common>, address: PeerAddress) {
     let twin = &common.admission.twin;
     let times_reached = twin.times_reached.load(Ordering::Relaxed);
     let dial = handshake::connect_to_any(&common, &address);
-    // The handshake fails with `Duplicate` for any process with this node's id, but counts only a twin in `times_reached`.
+    // The handshake fails with `Duplicate` both if it reaches this process and if it reaches a twin. Only in the second case does it
+    // call `on_duplicate_reached`, which raises `times_reached`.
     let listener = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
         _ if twin.times_reached.load(Ordering::Relaxed) > times_reached => Listener::Twin,
         Ok(Err(Error::Duplicate(_))) => Listener::Own,

@@ -1,11 +1,14 @@
 //! Adds optional data to an encoded membership, in a form that earlier releases skip.
 //!
-//! An encoded membership has one record for each member. Every release rejects trailing bytes, but lets a record replace an earlier
-//! one with the same id. A **note** is an extra record at the front, with the id of the first member. A decoder that knows no notes
-//! replaces it with that member's real record.
+//! An encoded membership is a version, an index, a count, and one record for each member. A record has a node id, a role and an
+//! address. Every release rejects trailing bytes, so optional data cannot be appended. Every release also lets a record replace an
+//! earlier one with the same id.
 //!
-//! The note's host name field holds a prefix for its kind, followed by its content. Notes need no new format version, so they
-//! permit a rollback. An earlier release drops them when it writes the membership again.
+//! A **note** is therefore an extra record at the front, with the id of the first member. A decoder that does not know about notes
+//! replaces it with that member's real record. The host name of a note's address starts with a prefix for the note's kind, and the
+//! note's text follows.
+//!
+//! Notes need no new format version, so a node can be downgraded. An earlier release drops them when it writes the membership again.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -20,19 +23,21 @@ const HEAD_BYTES: usize = 9;
 pub(crate) enum Note {
     /// The digests of the group's initial members.
     Founders,
-    /// The role and address with which the local replica rejoins.
+    /// The role and address with which the local replica joins its group again, for example after its disk was wiped.
     Rejoin,
-    /// The local replica has stopped until its export.
+    /// The local replica is stopped until its data has been exported to a file. This note has no text.
     Exporting,
     /// A summary of a replica's log. See [`super::history`].
     History,
 }
 
 impl Note {
-    /// Returns the encoded membership with this note added. The result is `None` if the membership has no members, or is malformed.
+    /// Returns the encoded membership with a note of this kind added. `content` fills the note's record, and need not be a real
+    /// member. The result is `None` if the membership has no members, or is malformed.
     pub(crate) fn add(self, encoded: &[u8], mut content: Member) -> Option<Bytes> {
         let (head, mut records) = encoded.split_at_checked(HEAD_BYTES)?;
         let count = records.try_get_u16_le().ok().filter(|count| *count > 0)?;
+        // The braces copy the slice, so that reading the first id does not advance `records`.
         let (first, _) = take_member(&mut { records }).ok()?;
         content.address.host.insert_str(0, self.prefix());
         let mut out = BytesMut::from(head);
@@ -42,7 +47,7 @@ impl Note {
         Some(out.freeze())
     }
 
-    /// Returns the content of this note in an encoded membership.
+    /// Returns the content of the note of this kind in an encoded membership, without its prefix.
     pub(crate) fn find(self, encoded: &[u8]) -> Option<Member> {
         let mut records = encoded.get(HEAD_BYTES..)?;
         let count = records.try_get_u16_le().ok()?;
@@ -59,7 +64,7 @@ impl Note {
         None
     }
 
-    /// [`Self::add`] for a note that is only text.
+    /// [`Self::add`] for a note that is only text. The role and the port are placeholders. Returns `encoded` unchanged if `add` fails.
     pub(crate) fn add_text(self, encoded: Bytes, text: String) -> Bytes {
         let content = Member {
             role: MemberRole::Voter,

@@ -1,7 +1,7 @@
 //! The reasons for which a replica stops serving although its state is undamaged. Such a stop is a **withdrawal**.
 //!
-//! The released [`GroupError`] has no variant for a withdrawal, so each reason is encoded as a fixed text in
-//! [`GroupError::Damaged`].
+//! [`GroupError`] is part of the released API, so it cannot get a variant for withdrawals. Each reason is therefore encoded as a
+//! fixed text in [`GroupError::Damaged`].
 
 use crate::state_machine::GroupError;
 
@@ -11,11 +11,13 @@ use crate::state_machine::GroupError;
 pub enum Withdrawal {
     /// The replica has found a peer whose log has diverged, because the group was bootstrapped twice or restored from old disks.
     Conflict,
-    /// The group continues without the replica, which is kept until its data has been exported to a file.
+    /// The group continues without the replica, and may lack some of its data. The replica is kept until that data has been exported
+    /// to a file.
     Kept,
     /// The replica's data directory was replaced by an earlier copy.
     RolledBack,
-    /// The group has recorded another incarnation (data directory id) of this node, and does not count this replica as a member.
+    /// The node's data directory was wiped or replaced. The group knows the member by the id of the old directory, and so does not
+    /// count this replica as a member.
     Uncounted,
 }
 
@@ -28,7 +30,8 @@ impl Withdrawal {
         }
     }
 
-    /// Like [`Self::of`], for an error that another node has reported as text.
+    /// Returns the withdrawal whose [`Self::cause`] ends `text`, if any. This also recognizes an error that another node has
+    /// formatted.
     pub fn named_in(text: &str) -> Option<Self> {
         let all = [
             Self::Conflict,
@@ -90,7 +93,8 @@ impl Withdrawal {
     }
 }
 
-/// Returns the prefix for displaying a [`GroupError::Damaged`]. It is empty for a withdrawal, whose data is not damaged.
+/// Returns the words that precede `text` when a [`GroupError::Damaged`] is displayed. A withdrawal gets none, because its data is not
+/// damaged.
 pub(crate) fn prefix(text: &str) -> &'static str {
     Withdrawal::named_in(text).map_or("its state is damaged: ", |_| "")
 }

@@ -7,11 +7,16 @@
 //! A replica votes at most once in a term, so a term has at most one leader. It votes only for a log that is at least as up to
 //! date as its own, so the leader has all committed entries (Raft §5.4.1).
 //!
-//! A pre-vote tests whether an election could be won, without raising any term (thesis §9.6). A replica that returns from a
+//! A pre-vote tests whether an election could be won, without raising any term (Raft thesis §9.6). A replica that returns from a
 //! partition therefore cannot depose a working leader.
 //!
-//! Two additions to Raft appear below. A *joining* replica is a new member that has not received the group's state yet. A *quorum
-//! recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the *survivors*).
+//! These additions to the Raft paper appear below:
+//!
+//! - A *joining* replica is a new member that has not received the group's state yet. It first asks the group for its last committed
+//!   entry, the *barrier*, and votes only for candidates that have this entry.
+//! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
+//!   *survivors*).
+//! - With lease reads, a follower that responds to its leader *promises* not to vote for an election timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +32,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. A pre-vote
-    /// stores nothing, so it counts when all earlier writes are durable.
+    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. The candidate's
+    /// own pre-vote stores nothing, and counts when all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -56,7 +61,7 @@ pub(super) enum OwnVote {
 impl Group {
     /// Starts a pre-vote, or an election if pre-vote is disabled. Does nothing if this replica may not campaign.
     ///
-    /// A candidate votes for itself, so it must not campaign while a leader's read lease relies on it.
+    /// A candidate votes for itself, so it must not campaign while its promise to a leader holds.
     pub(super) fn campaign(&mut self) {
         if !self.may_campaign() || self.has_lease_promise() {
             return;
@@ -75,7 +80,7 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.group_has_other_incarnation() // this node's disk was wiped or replaced
+            && !self.group_has_other_incarnation() // the group knows this node by another disk, which was wiped or replaced
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_conf_index)
@@ -87,7 +92,7 @@ impl Group {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether this replica is a voter with data, and has a usable state.
+    /// Whether this replica is a voter with data, and its phase (such as joining, or waiting for a snapshot) allows it to lead.
     pub(super) fn may_lead(&self) -> bool {
         // A replica that has lost its state campaigns only as a last resort, after the other members have had time to win.
         let is_allowed = match self.phase().rights().leads {
@@ -107,6 +112,7 @@ impl Group {
     }
 
     /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
+    /// `transfer` says that the leader has asked for this election.
     pub(super) fn become_candidate(&mut self, transfer: bool) {
         assert!(
             !matches!(self.role, Role::Leader(_)),
@@ -124,7 +130,8 @@ impl Group {
         self.request_votes(transfer);
     }
 
-    /// Returns the body of a vote request. `transfer` says that the leader has asked for this election.
+    /// Returns the body of a vote request. Its `configuration` is the index of the last membership change that this replica has
+    /// applied.
     pub(super) fn vote_request(&self, transfer: bool) -> VoteRequest {
         VoteRequest {
             last_index: self.log.last(),
@@ -145,8 +152,8 @@ impl Group {
             if is_pre_vote {
                 self.send_in_term(peer, self.hard_state.term.next(), Rpc::PreVote(request));
             } else {
-                // The request may leave before the candidate's log is durable. The response repeats the last index and term, so a
-                // grant for a log that a crash has shortened is ignored.
+                // The request may be sent before the candidate's log is durable, and a crash may then shorten that log. The response
+                // therefore repeats the request's last index and term, and `on_vote_response` ignores a grant for another log.
                 self.send(peer, Rpc::RequestVote(request));
             }
         }
@@ -162,12 +169,12 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // With at most three voters and a failed leader, the sender is the only other candidate.
+        // If the leader is down and there are at most three voters, only the sender and this replica can succeed it.
         if self.election.is_leader_down
             && self.configuration.voters.len() <= 3
             && !self.is_log_up_to_date(request)
         {
-            self.campaign(); // the sender lacks entries, so it cannot win
+            self.campaign(); // the sender lacks entries and cannot win, so this replica does not wait for its timeout
         }
     }
 
@@ -175,7 +182,7 @@ impl Group {
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
         let granted =
             self.is_term_vote_available_to(from) && self.is_eligible_candidate(from, request);
-        // A leader's read lease relies on this replica not voting for a while, unless that leader has asked for the election.
+        // A promise to a leader forbids the vote, unless that leader has asked for the election.
         let granted = granted && (request.transfer || !self.has_lease_promise());
         if granted {
             self.hard_state.vote = Some(from);
@@ -195,8 +202,8 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // A candidate cannot win if it needs this replica's vote and lacks entries. If it uses no pre-vote, its new terms would
-        // interrupt most of this replica's campaigns. This replica therefore campaigns at once.
+        // A candidate cannot win if it needs this replica's vote and lacks entries. If that candidate uses no pre-vote, it keeps
+        // raising the term, which would interrupt most of this replica's campaigns. This replica therefore campaigns at once.
         let candidate_cannot_win =
             self.configuration.is_in_every_quorum(self.node) && !self.is_log_up_to_date(request);
         if candidate_cannot_win
@@ -211,7 +218,8 @@ impl Group {
 
     /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
     ///
-    /// The first two checks restrict a replica whose disk was wiped, or that is still joining. The third is Raft §5.4.1.
+    /// The first two checks restrict a replica whose disk was wiped, or that is still joining. Such a replica may have forgotten
+    /// entries, so the candidate must also have applied a recent configuration. The third check is Raft §5.4.1.
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
             && self.accepts_candidate_configuration(candidate, request.configuration)
@@ -220,7 +228,7 @@ impl Group {
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
-    /// A joining replica has no log. It uses its *barrier* instead, which is a committed entry that the group has reported to it.
+    /// A joining replica has no log, so it compares the candidate's log with its barrier instead.
     /// The barrier's term is compared too, because a quorum recovery may have put another entry at the same index.
     fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
@@ -229,8 +237,10 @@ impl Group {
 
     /// Exchanges missing information with a candidate that this replica has refused.
     ///
-    /// A joining replica asks for its barrier, because the candidate may be its only contact with the group. A replica that has
-    /// lost its vote by a configuration change sends its commit index, if the candidate has not applied that change.
+    /// A joining replica asks the candidate for a barrier, because the candidate may be its only contact with the group.
+    ///
+    /// If a configuration change has removed this replica from the voters, the candidate may not know that the change is committed.
+    /// The replica then sends its commit index, so that the candidate applies the change.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
         if self.is_joining() {
             self.request_barrier([candidate]);
@@ -238,7 +248,8 @@ impl Group {
         self.send_commit_notice(candidate, request.configuration);
     }
 
-    /// Whether this replica's vote in the current term is available to the candidate.
+    /// Whether this replica may still vote for the candidate in the current term: it has voted for that candidate, or it has neither
+    /// voted nor learned of a leader.
     fn is_term_vote_available_to(&self, candidate: NodeId) -> bool {
         match self.hard_state.vote {
             Some(vote) => vote == candidate,

@@ -1,14 +1,18 @@
 //! The lifecycle of a replica, from its creation to its deletion, as one state machine.
 //!
-//! The paper assumes that a server keeps its disk and its state machine. A replica here can lose either, and can leave its group
-//! and return. Its [`Phase`] says what it may do meanwhile.
+//! The Raft paper assumes that a server keeps its disk and its state machine's data. A replica here can lose either, and can leave
+//! its group and return. Its [`Phase`] says what it may do meanwhile.
 //!
-//! A new replica of a running group first asks for a committed index, its **barrier**. It becomes a member when it receives a
-//! snapshot that covers the barrier. The group then records the random id of the node's data directory, its **incarnation**.
-//! A wiped disk gets a new incarnation, so the replica on it must join again.
+//! A new replica of a running group first asks the group for its commit index, the **barrier**. The barrier covers every committed
+//! entry that an earlier replica on this node may have acknowledged. The new replica becomes a member when it receives a snapshot
+//! that covers the barrier.
 //!
-//! A replica can also hold entries that its group lacks. For example, an operator may continue the group without it after a loss
-//! of quorum (a **quorum recovery**). Such a replica **exports** its data to a file before the data is deleted or overwritten.
+//! The group records each member's **incarnation**, the random id of its node's data directory. A wiped disk gets a new
+//! incarnation, so the replica on it must join again.
+//!
+//! After a loss of quorum, an operator may continue the group with only some of its members (a **quorum recovery**). An excluded
+//! replica can hold entries that the group now lacks. A replica with such entries **exports** its data to a file before the data is
+//! deleted or overwritten.
 //!
 //! The variants of [`Phase`] explain the names in this diagram:
 //!
@@ -24,8 +28,8 @@
 //!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
 //! ```
 //!
-//! The phase is computed from the replica's state, and is not stored. The conditions of several phases can hold at once. The first
-//! matching variant of [`Phase`] then applies, and the replica serves clients only if all matching phases allow it.
+//! The phase is computed from the replica's fields, and is not stored. The conditions of several phases can hold at once. The first
+//! matching variant of [`Phase`] is then the replica's phase, but the replica serves clients only if all matching phases allow it.
 
 mod state;
 #[cfg(test)]
@@ -45,13 +49,15 @@ pub(crate) enum Phase {
     Left,
     /// The node is deleting the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
     Deleting,
-    /// The group continues without the replica, and may lack some of its data. The replica has stopped until its export ends.
+    /// The group continues without the replica, and may lack some of its data. The replica is stopped, and is deleted after its
+    /// export.
     Exporting,
-    /// A quorum recovery has excluded the replica. It has stopped until its export ends, or until another recovery includes it.
+    /// A quorum recovery has excluded the replica. It is stopped like an `Exporting` one, but another recovery may include it again.
     Outcast,
     /// The replica's disk may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
     Quarantined,
-    /// The replica joins automatically. It replaces one that was `Uncounted`, or whose disk was rolled back to an older copy.
+    /// Like `Joining`, but the node has created the replica automatically. It replaces one that was `Uncounted`, or whose disk was
+    /// rolled back to an older copy.
     Rejoining,
     /// The replica is new, and waits for its barrier and its first snapshot.
     Joining,
@@ -59,15 +65,15 @@ pub(crate) enum Phase {
     Uncounted,
     /// The state machine cannot apply the next entry.
     Halted,
-    /// The state machine's state is missing, or a snapshot is replacing it. The log, the term and the vote are intact.
+    /// The state machine's data is missing, or a snapshot is replacing it. The log, the term and the vote are intact.
     Refilling,
     /// The replica has no leader, and cannot elect one because the logs of other members have diverged from its own. That happens
     /// if a group is bootstrapped twice, or restored from old disks.
     InConflict,
-    /// The replica is too far behind to check whether its log has diverged from the leader's. It exports its data, and then follows
-    /// that leader.
+    /// The replica is too far behind to check whether its log has diverged from the leader's. It exports its data as a precaution, and
+    /// then follows that leader.
     Unverified,
-    /// A replica that has rejoined has received its state, and waits to get its former role back.
+    /// The replica has rejoined and received its state. It waits to get its former role, such as voter, back.
     AwaitingRole,
     /// The replica has its log and its state. Its role in the configuration decides the rest.
     Member,
@@ -87,7 +93,7 @@ pub(crate) struct Rights {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Votes {
     Never,
-    /// Only a candidate that has applied the replica's barrier ([`super::extensions::barrier`]).
+    /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
     /// Only a candidate with a newer configuration than the one that excludes this incarnation
     /// ([`Group::own_incarnation_may_vote`]).
@@ -174,6 +180,7 @@ impl Group {
 
     /// All phases other than `Member` whose condition holds, in the order of their precedence.
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
+        // `Standing` is the part of the phase that is stored on disk.
         let (stop, standing) = (self.lifecycle.stop(), self.standing());
         let rejoins = self.rejoins_as().is_some();
         let conditions = [
@@ -219,13 +226,14 @@ impl Group {
     /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
     /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
-    /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm another one.
+    /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm a new barrier.
     pub(crate) fn may_count_as_member(&self) -> bool {
+        // Only a witness has a barrier to store.
         self.lifecycle.leader_reported_index().is_some()
             || (self.barrier_to_store().is_some() && !self.is_quarantined())
     }
 
-    /// Adds nodes to which a joining or quarantined replica sends its requests. A member uses only its own membership.
+    /// Adds nodes to which a joining or quarantined replica sends its requests. Does nothing for a member, which knows its peers.
     pub(crate) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
         if self.is_joining() {
             self.lifecycle.add_contacts(members);
@@ -270,7 +278,8 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop(Some(stop));
-        // Two outcasts may report diverged logs after a restart, because each has committed its whole log. That report is dropped.
+        // Two outcasts have each committed their whole log, so after a restart they may see a conflict with each other. A stopped
+        // replica therefore forgets any conflict that it has recorded.
         self.history.conflict = None;
     }
 
@@ -279,7 +288,8 @@ impl Group {
         self.lifecycle.stop().is_some()
     }
 
-    /// Leaves [`Phase::Outcast`]. Only a quorum recovery may follow, because `stop` has marked the whole log as committed.
+    /// Leaves [`Phase::Outcast`]. The caller must then run a quorum recovery. The replica cannot resume as an ordinary member, because
+    /// `stop` has marked its whole log as committed.
     pub(crate) fn end_outcast(&mut self) {
         if self.phase() == Phase::Outcast {
             self.lifecycle.set_stop(None);

@@ -1,7 +1,7 @@
 //! Quorum arithmetic: the outcome of an election, and the highest index that a quorum has stored.
 //!
-//! A quorum is a majority of the voters, so any two quorums overlap. A joint configuration needs a majority of each of its two
-//! halves (Raft §6). An empty half imposes no condition, so the same functions serve a simple configuration.
+//! A quorum is a majority of the voters, so any two quorums overlap. A joint configuration has two voter sets, its *halves*, and
+//! needs a majority of each (Raft §6). An empty half imposes no condition, so the same functions serve a simple configuration.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,8 @@ pub enum VoteResult {
     Pending,
 }
 
-/// Returns the highest index that a majority of `voters` holds (Raft §5.3). `None` means that there are no voters, and no limit.
+/// Returns the highest index that a majority of `voters` holds (Raft §5.3). `matched` returns a voter's match index. The result is
+/// `None` if there are no voters, because an empty set does not limit the commit index.
 pub fn majority_index(
     voters: &BTreeSet<NodeId>,
     matched: impl Fn(NodeId) -> Index,
@@ -50,11 +51,11 @@ pub fn joint_index(
     }
 }
 
-/// Returns the highest index such that every majority of `voters` includes a voter that `stays` and holds that index.
-/// The result is zero if too few voters stay.
+/// Returns the highest index that is safe to commit while a pending change removes voters. `stays` is true for the voters that
+/// remain after that change.
 ///
-/// This index limits commits while a pending change removes voters. The remaining voters can then block the election of a
-/// candidate that lacks a committed entry.
+/// Every majority of `voters` includes a remaining voter that holds the returned index. The remaining voters can therefore block the
+/// election of a candidate that lacks a committed entry. The result is zero if too few voters remain for that.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
     stays: impl Fn(NodeId) -> bool,

@@ -1,7 +1,11 @@
-//! Membership changes (thesis ch. 4): when a leader may append one, and what a replica does when it applies one.
+//! Membership changes (Raft thesis ch. 4): when a leader may append one, and what a replica does when it applies one.
 //!
 //! A leader checks a change (`change_refusal`), and appends it. The change is *pending* until it is applied. Each replica then adopts
-//! the new membership (`set_membership`). [`super::conf_change`] defines the changes, and explains why they take effect that late.
+//! the new membership (`set_membership`). [`super::conf_change`] defines the changes, and explains why it is safe that they take
+//! effect when they are applied, and not when they are appended.
+//!
+//! A [`Membership`] lists the members with their roles and addresses. A [`Configuration`] is derived from it, and has only the sets
+//! of node ids that Raft needs. A change with an empty list of `changes` leaves a joint configuration.
 
 use std::sync::Arc;
 
@@ -43,20 +47,21 @@ impl Group {
         }
     }
 
-    /// Appends a configuration change, or an empty command if the change is not allowed now.
-    /// The proposer, which may be a follower, sees from the entry at the returned index whether the change was accepted.
+    /// Appends a configuration change, or an empty command in its place if the change is not allowed now. The proposer, which may be a
+    /// follower, sees from the entry at the returned index whether the change was accepted. An error means that nothing was appended.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
-        // A change that adds a member also records the id of the leader's data directory, if the group does not have it yet.
+        // A change that adds a member also records the leader's incarnation (the id of its data directory), if the group lacks it.
         let payload = self.with_own_incarnation(change).encode();
         let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);
         let loses_vote = next.is_ok_and(|next| !next.configuration().votes(self.node));
         if let Role::Leader(leader) = &mut self.role {
             leader.pending_conf_change = index;
+            // A leader that is about to step down appends nothing after this change.
             leader.is_leaving = loses_vote && self.limits.on_removal == OnRemoval::StepDown;
         }
         Ok(index)
@@ -64,7 +69,8 @@ impl Group {
 
     /// Returns the reason why the leader must not append this change now, if there is one.
     ///
-    /// Only one change may be pending at a time (thesis §4.1). It must also apply to the membership, and keep a quorum available.
+    /// Only one change may be pending at a time (thesis §4.1). The change must also be valid for the current membership, and keep a
+    /// quorum available.
     fn change_refusal(&self, change: &ConfChange) -> Option<&'static str> {
         let Role::Leader(leader) = &self.role else {
             return None;
@@ -115,12 +121,13 @@ impl Group {
         if !change.changes.is_empty() && change.changes.iter().all(removes_non_member) {
             return Some("who is to be removed is no member");
         }
+        // A recovery exists because the quorum is lost, so the checks for an available quorum below do not apply to it.
         if leader.survivors.is_some() {
             return None;
         }
         let next = next.configuration();
-        // A new voter can vote only after the group has confirmed a committed index to it, its *barrier*. That confirmation needs a
-        // quorum, so the change must not make every quorum depend on voters that still wait for one.
+        // A new voter can vote only after it has learned the group's commit index, its *barrier*. A quorum must confirm that index, so
+        // the change must not make every quorum depend on voters that still wait for their barriers.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -151,7 +158,7 @@ impl Group {
         })
     }
 
-    /// Whether a quorum of `next` is available now. A change that keeps the same voters always passes. Without this check:
+    /// Whether a quorum of `next` is reachable and up to date. A change that keeps the same voters always passes. Without this check:
     ///
     /// 1. One of three voters is dead, and a live one is removed.
     /// 2. The quorum now needs the dead voter, so not even a change that undoes the removal can commit.
@@ -167,7 +174,7 @@ impl Group {
                 let holds_log = is_voter || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
                 is_responsive(peer, since) && holds_log
             }
-            (None, Some(round)) => round.tick >= since, // the node has asked to join
+            (None, Some(round)) => round.tick >= since, // the node is no member yet, but has recently asked to join
             (None, None) => false,
         };
         let is_available = |id| Some(is_available(id));
@@ -206,7 +213,8 @@ impl Group {
                 tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
             }
         }
-        // A joining node waits until the group has recorded which version of the state machine's commands it supports.
+        // A joining node announces its *format*, the version of the state machine's commands that it supports. Its join continues
+        // once a change has recorded that format.
         if change.formats.contains_key(&self.node) {
             self.continue_join();
         }
@@ -214,7 +222,8 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
-        // A membership also stores digests of the group's initial members (`founders`). The new one may lack them.
+        // A membership also stores digests of the group's initial members (`founders`). They are carried over if the new one lacks
+        // them.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         if self.configuration.contains(self.node) {
@@ -223,12 +232,13 @@ impl Group {
         // This can move backwards: a re-added replica may get a snapshot from before its removal, and then applies later changes.
         self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
-        self.format.retry_ticks = 0; // a pending announcement of this node's command format may be repeated at once
-        self.wake_removed_peers(); // removed peers get no further messages, so they must not stay in the idle (quiesced) state
+        self.format.retry_ticks = 0; // if this node's format is still unrecorded, it may be announced again at once
+        self.wake_removed_peers(); // a quiesced peer runs no timers, and a removed one would get no later message to wake it
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
+        // The leader forgets the removed nodes, and starts to track the added ones. In a quorum recovery, it adds only survivors.
         let members = self.configuration.all();
         leader.peers.retain(|id, _| members.contains(id));
         leader
@@ -250,15 +260,16 @@ impl Group {
             }
         }
         leader.schedule_for_all(Wanted::Entries);
-        // A leadership transfer is cancelled if its target has lost its vote. A transfer that the preferred leader has requested is
-        // also cancelled if another node is preferred now.
+        // Each group has a preferred leader (`first_candidate`), so that leaders spread evenly over the nodes. A transfer that the
+        // preferred leader has requested is cancelled if another node is preferred now. Any transfer is cancelled if its target has
+        // lost its vote.
         let preferred = self.membership.first_candidate(self.id.0);
         let is_requested_transfer = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {
             !self.configuration.votes(*to) || (is_requested_transfer && preferred != Some(*to))
         });
         self.maybe_commit();
-        self.advance_reads(); // the new quorum may already have confirmed an open round
+        self.advance_reads(); // the responses to a pending read index request may already be a quorum of the new voters
     }
 
     /// Appends the change that ends an applied joint configuration, if that is to happen automatically (Raft §6).
@@ -266,7 +277,8 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        // The same check as in `change_refusal`. The default, empty change ends the joint configuration.
+        // This is the check for barriers from `change_refusal`. It runs first, so that a refusal does not append an empty command.
+        // The default change is empty, and so ends the joint configuration.
         let can_issue_barriers = || {
             let next = self
                 .membership
@@ -284,7 +296,7 @@ impl Group {
     }
 }
 
-/// Whether a peer has responded since this tick, and is still reachable.
+/// Whether a peer has responded since the leader's tick `since`, and is still reachable.
 fn is_responsive(peer: &Progress, since: u64) -> bool {
     peer.is_heard_since(since) && !peer.is_cut_off()
 }

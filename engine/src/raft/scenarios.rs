@@ -21,6 +21,7 @@ pub enum Control {
 impl Group {
     /// Performs a control, as [`Group::step`] handles an input.
     pub fn control(&mut self, control: Control) {
+        // An idle (quiesced) replica resumes its timers first, and wakes its leader too.
         self.wake(self.leader);
         match control {
             Control::Campaign => self.campaign(),
@@ -36,6 +37,7 @@ impl Group {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
         };
+        // A candidate's own vote is attached to the next write, so it is pending work until then.
         let is_own_vote_due = match &self.role {
             Role::PreCandidate(candidate) | Role::Candidate(candidate) => {
                 !candidate.is_own_vote_queued
@@ -60,7 +62,8 @@ impl Group {
         self.election.timeout = ticks;
     }
 
-    /// Makes the replica assume that a newly added voter can vote at once, without first learning the group's commit index.
+    /// Makes the replica assume that a newly added voter can vote at once with an empty log, as in the Raft paper. In production, such
+    /// a voter must first learn the group's commit index.
     #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
@@ -92,13 +95,14 @@ impl Group {
         !self.rivals().is_empty()
     }
 
-    /// Returns the random number that the group's first leader drew. It distinguishes two groups that were created with one id.
+    /// Returns the random number that the group's first leader drew. Two groups that were bootstrapped separately under the same id
+    /// differ in this number.
     #[doc(hidden)]
     pub fn founding(&self) -> Option<u32> {
         self.history.lineage.founding
     }
 
-    /// Returns the index of the configuration that removed this replica according to its peers, and how many of them reported it.
+    /// Returns the peers' reports that this replica was removed, as `(index of the newest reported configuration, number of peers)`.
     #[doc(hidden)]
     pub fn reported_removal(&self) -> Option<(Index, usize)> {
         let removal_notices = self
@@ -117,7 +121,8 @@ impl Group {
         self.is_stopped()
     }
 
-    /// Makes the mistake of the paper's Figure 8: the leader commits an entry of an earlier term because a quorum holds it.
+    /// Injects the bug of Figure 8 in the Raft paper, so that a test can check that it is detected. The leader commits an entry of an
+    /// earlier term only because a quorum holds it.
     #[doc(hidden)]
     pub fn commit_by_counting(&mut self) {
         let Role::Leader(leader) = &self.role else {
@@ -134,7 +139,7 @@ impl Group {
     }
 
     /// Forgets the leader, so that the replica votes at once and forwards no proposals.
-    /// It has no effect with leases, which rely on the follower's promise not to vote.
+    /// It has no effect on a leader. It also has none with lease reads, which rely on the follower's promise not to vote.
     fn on_forget_leader(&mut self) {
         let keeps_leader =
             matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;

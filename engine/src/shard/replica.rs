@@ -1,12 +1,15 @@
-//! A replica of one group on this node: its Raft state machine (the **core**), and the state that its shard (event loop) keeps for
-//! it.
+//! A replica of one group on this node: its Raft logic (the **core**), and the bookkeeping around that core.
 //!
-//! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn
-//! (one iteration of the shard's loop), [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to
-//! the turn's batch of log writes, and its other effects to the [`Turn`].
+//! A **shard** is an event loop that runs many replicas, and a **turn** is one iteration of it. The core does no I/O. It takes inputs,
+//! and returns **effects**: log writes, messages, and committed entries. Committed entries go to the **apply stage**, the worker that
+//! runs the application's state machine.
 //!
-//! Committed entries go to the **apply stage**, the worker that runs the state machine. [`crate::raft::lifecycle`] describes the
-//! phases of a replica, from joining to removal.
+//! Inputs other than ticks reach the core through [`Replica::step`], which marks the replica as **dirty**. At the end of the turn,
+//! [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to the turn's batch of log writes, and its
+//! other effects to the [`Turn`].
+//!
+//! [`crate::raft::lifecycle`] describes the **phases** of a replica, from joining to removal. A replica may have data that its group
+//! lacks. That data is **exported** (saved to a file) before it is deleted or overwritten.
 
 use super::cache_budget::CacheUsage;
 use super::durability::PolledWrite;
@@ -33,7 +36,8 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index, Term};
 
-/// One group on this node: its core, and the requests that wait for it.
+/// One group on this node: its core, and the requests that wait for it. `P` and `R` are the handles of clients that wait for a
+/// proposal and for a read.
 pub(super) struct Replica<P, R> {
     pub(super) group: GroupId,
     pub(super) raft: Group,
@@ -41,9 +45,9 @@ pub(super) struct Replica<P, R> {
     pub(super) proposals: SmallQueue<Proposal<P>>,
     /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
     pub(super) held_proposals: Option<Box<HeldProposals>>,
-    /// The tick until which [`super::pacing`] is suspended for this replica.
+    /// The tick until which this replica's proposals are not delayed in that way.
     pub(super) pacing_resumes_at: u64,
-    /// A pending write whose completion the replica checks itself ([`super::durability`]).
+    /// A log write that is not durable yet, and for which the replica polls instead of being notified ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
@@ -74,7 +78,7 @@ pub(super) struct Replica<P, R> {
     pub(super) is_dirty: bool,
     /// The recent load, by which the shard chooses a group to move to another shard.
     pub(super) load: RecentLoad,
-    /// The tick of the next leadership request ([`super::leader_transfers`]), or 0 if none is scheduled.
+    /// The tick in which this replica next asks its leader for the leadership ([`super::leader_transfers`]), or 0 if it does not.
     pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
@@ -83,8 +87,9 @@ pub(super) struct Replica<P, R> {
 }
 
 impl<P, R> Replica<P, R> {
+    /// Creates the replica around its core. `newest` is the newest snapshot on the disk.
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // This lets the core ask for its data to be saved to a file before a leader overwrites it (see `exports.rs`).
+        // This lets the core ask for an export before a leader overwrites its data (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -117,12 +122,12 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's phase, which determines what it may do.
+    /// The replica's phase, which determines what it may do. If several phases apply, the first one takes precedence.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// Returns all phases that currently apply. `Refilling` means waiting for a snapshot. It never applies to a witness.
+    /// Returns all phases that currently apply. `Refilling`, the wait for a snapshot, is left out for a witness, which needs no state.
     fn phases(&self) -> impl Iterator<Item = Phase> {
         let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
         self.raft.phases().filter(applies)
@@ -140,8 +145,8 @@ impl<P, R> Replica<P, R> {
         self.is_witness.then(members)
     }
 
-    /// Whether the state machine waits for a snapshot, and so lacks entries that the log considers applied. No read is served
-    /// meanwhile. Otherwise:
+    /// Whether the state machine waits for a snapshot. It may then lack entries that the log considers applied, so no read is served.
+    /// Otherwise:
     /// 1. A node restarts without its state, and its snapshot is damaged.
     /// 2. The leader confirms a read at an index that is compacted here.
     /// 3. The read finds no data.
@@ -166,6 +171,7 @@ impl<P, R> Replica<P, R> {
 
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
+        // First bring the core up to date: the ticks that it has skipped while idle, the time, the disk space, and the silent peers.
         self.pass_skipped_ticks(turn.ticks);
         self.raft.set_time(turn.now);
         self.raft.set_log_space(turn.log_space_for(self.group));
@@ -217,7 +223,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Takes the core's effects, and distributes them to the batch and the turn's output. Called at the end of the turn.
+    /// Takes the core's effects at the end of the turn. Log writes go into `writes`, work that must wait until they are durable goes
+    /// into `batch`, and all other effects go into `turn`.
     pub(super) fn collect_effects(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -229,16 +236,16 @@ impl<P, R> Replica<P, R> {
         self.load.add(turn.ticks, 1);
         self.release_held_proposals(turn);
         self.start_reads(turn);
-        self.rejoin_if_rolled_back(turn);
+        self.rejoin_if_rolled_back(turn); // acts only if the disk was replaced by an older copy
         let mut effects = self.take_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
-        // The description is the replica's metadata in the log. A replica that is rejoining its group stores its desired role
-        // there.
+        // The description is the replica's metadata in the log, such as its membership. It is written only when it has changed.
         let has_description_changed = self.raft.take_metadata_changed();
         let meta = has_description_changed.then(|| self.encoded_description());
         if let Some((number, mut write)) = effects.write.take() {
             write.meta = meta;
+            // `install` is a leader's snapshot that replaces the log.
             if let Some(snapshot) = effects.install.take() {
                 self.on_install(turn, snapshot, batch, &mut write);
             }
@@ -256,7 +263,7 @@ impl<P, R> Replica<P, R> {
             effects.is_empty(),
             "the next replica gets none of these effects"
         );
-        turn.spare_effects = Some(effects);
+        turn.spare_effects = Some(effects); // keeps the emptied buffers for reuse
         // A replica that cannot apply entries must still put committed configuration changes into effect.
         self.reconfigure_without_state(turn);
         self.transitions
@@ -265,7 +272,7 @@ impl<P, R> Replica<P, R> {
         if self.needs_sweep(turn) {
             turn.groups_to_sweep.insert(self.group);
         }
-        self.update_tick_mode(turn);
+        self.update_tick_mode(turn); // an idle replica gets fewer ticks, or none
     }
 
     /// Releases the replica's share of this shard's memory budgets.
@@ -281,18 +288,19 @@ impl<P, R> Replica<P, R> {
     /// Fails all waiting proposals, reads and membership changes.
     pub(super) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
         self.held_proposals = None;
-        self.fail_proposals(turn, u64::MAX);
+        self.fail_proposals(turn, u64::MAX); // whatever the tick of their arrival
         let out = &mut turn.out;
         let reads = self.take_waiting_reads();
         out.reads
             .extend(reads.map(|reader| (reader, Err(error.clone()))));
         let transitions = self.transitions();
-        // These proposals were appended while the group was moving to another shard.
+        // These proposals were appended while the group was moving to another shard. They may still commit, so their outcome is
+        // unknown.
         let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
-        // A change that has not been appended yet has no term.
+        // A membership change that has not been appended yet has no term. It is converted only to get the same response as the others.
         let proposed = proposed
             .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
@@ -326,6 +334,7 @@ impl<P, R> Replica<P, R> {
         let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
+        // `detached_proposals` is set while the group moves to another shard. No entries are applied meanwhile.
         let is_moving = self.has_transition(|transitions| transitions.detached_proposals.is_some());
         let mut source = ReplicaSource {
             group: self.group,
@@ -334,7 +343,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // A group that was bootstrapped twice has conflicting logs. The core then checks whether its own log has client data.
+        // If the group was bootstrapped twice, its logs conflict, and a replica may be deleted only if its log has no client data. The
+        // core searches for such data here. `has_no_client_data` is the predicate for one command.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -352,7 +362,7 @@ impl<P, R> Replica<P, R> {
             applying_bytes,
             waits_for_budget,
         );
-        turn.fetches.drop_results(self.group);
+        turn.fetches.drop_results(self.group); // the core has had its chance to use the entries that were read from the disk
         let cached_bytes = self.raft.release_entries();
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, cached_bytes);
@@ -370,6 +380,7 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
+            // The node keeps track of the groups that it leads, in order to spread the leaders evenly.
             self.update_leader_balance(turn);
             if leader.is_some() {
                 self.retry_reads_at_new_leader(turn);
@@ -389,13 +400,14 @@ impl<P, R> Replica<P, R> {
             && turn.supervision.has_control_plane()
             && self.raft.is_excluded_by_recovery()
         {
-            // A forced quorum recovery has left this replica out. It stops, and stays until its data has been exported.
+            // After a loss of quorum, an operator has continued the group without this replica, which makes it an *outcast*. It stops,
+            // and stays until the node has exported its data.
             self.stop_as_outcast(turn);
         } else if let Some(membership) = removed_by {
             self.delete_or_keep_for_export(turn, *membership);
         }
         // The next three calls do nothing for a healthy member. They handle a wiped disk, a log that conflicts with a peer's, and
-        // data that must be saved to a file before it is overwritten.
+        // data that needs an export.
         self.advance_rejoin(turn);
         self.check_conflict_and_leave(turn);
         self.maybe_request_export(turn);

@@ -37,6 +37,7 @@ impl<P, R> Replicas<P, R> {
         self.lookups.set(self.lookups.get() + 1);
     }
 
+    /// Returns the number of look-ups, and resets it.
     pub(super) fn take_lookup_count(&self) -> u64 {
         self.lookups.take()
     }
@@ -51,7 +52,7 @@ impl<P, R> Replicas<P, R> {
         self.by_group.get(group).map(|replica| &**replica)
     }
 
-    /// Prefetches the hash table entries of these groups into the CPU cache. Doing so for a whole batch overlaps the cache misses.
+    /// Warms the CPU cache for later look-ups of these groups. Looking up a whole batch in a row overlaps the cache misses.
     pub(super) fn prefetch_table_entries(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
             if let Some(replica) = self.by_group.get(&group) {
@@ -60,7 +61,8 @@ impl<P, R> Replicas<P, R> {
         }
     }
 
-    /// Prefetches the next three replicas into the CPU cache. The caller calls this before each replica that it processes.
+    /// Prefetches the first three replicas of `groups` into the CPU cache. A loop over replicas calls this before each one, with the
+    /// groups that come next.
     ///
     /// Following a pointer needs the data that holds it, so each replica is loaded in steps, over three consecutive calls:
     /// 1. While it is third in `groups`, its own struct is loaded.

@@ -1,10 +1,14 @@
 //! Tracks the proposals and reads of clients until they complete or time out.
 //!
-//! The **core**, a replica's Raft state machine, knows a request only by its number. This module maps the numbers to the waiting
-//! clients. Reads that arrive together share one read index request (thesis §6.4), and are served once that index is applied.
+//! The **core**, a replica's Raft logic, knows a request only by its number. This module maps the numbers to the **waiters**, the
+//! handles through which clients get their responses. The type `P` is the waiter of a proposal, and `R` that of a read.
 //!
-//! A [`Turn`] is the context of one iteration of the shard's event loop, and collects the responses. A **witness** is a voter
-//! without data, and refuses all client requests.
+//! Reads that arrive together share one read index request (Raft thesis §6.4), and are served once that index is applied. A read
+//! thus moves through three lists of its replica: `new_reads`, `read_requests` and `reads_awaiting_apply`.
+//!
+//! A [`Turn`] is the context of one iteration of the event loop (the [`Shard`]), and collects the responses in `out`. `out.refused`
+//! takes all failed proposals, including those with an unknown outcome. A **witness** is a voter without data, and refuses all client
+//! requests.
 
 use bytes::Bytes;
 
@@ -112,6 +116,7 @@ impl<P, R> Replica<P, R> {
             .extend(old.map(|proposal| (proposal.waiter, ProposeError::Unknown)));
     }
 
+    /// Removes the proposal with this request number, and returns its waiter.
     fn take_proposal(&mut self, request: u64) -> Option<P> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
@@ -130,6 +135,7 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
+        // `transitions` holds the membership changes that wait for the leader's decision, and those that it has appended.
         while let Some(transitions) = &mut self.transitions
             && let Some(entry) = (transitions.proposed_changes.first_entry())
                 .filter(|entry| entry.get().requested_at <= cutoff_tick)
@@ -152,12 +158,12 @@ impl<P, R> Replica<P, R> {
         if !self.read_requests.is_empty() {
             self.retry_reads();
             self.mark_dirty(turn);
-            turn.out.wants_turn = true;
+            turn.out.wants_turn = true; // another turn must follow to start the new request
         }
     }
 
-    /// Fails the forwarded proposals if the connection to the leader has ended. Their responses are lost, so their outcome is
-    /// unknown.
+    /// Handles the end of the connection to `node`. If that is the leader, all waiting proposals were forwarded to it, and their
+    /// responses are lost. They fail with an unknown outcome.
     pub(super) fn fail_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
         if self.raft.leader() == Some(node) {
             self.fail_proposals(turn, u64::MAX);
@@ -192,7 +198,7 @@ impl<P, R> Replica<P, R> {
             .then_some(ProposeError::Stateless(self.group))
     }
 
-    /// Whether the state has failed, or is missing and no other member can send it.
+    /// Whether the state machine has failed for this group, or has lost the group's data and no other member can send it.
     fn lacks_usable_state(&self) -> bool {
         let is_state_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
         self.failure().is_some() || (is_state_missing && !self.has_other_data_voter())
@@ -212,7 +218,7 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        // `Room` says whether the log has space for new entries.
+        // `Room` says whether the log has space for new entries. A log that is only slow (`Busy`) causes no refusal here.
         let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
@@ -253,8 +259,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts one read index request for all new reads. If the measured round trips are short, the reads first wait for the open
-    /// request to complete.
+    /// Starts one read index request for all new reads. If another request is open, `overlap` decides: on a fast link the reads wait
+    /// for it to complete, which saves messages. On a slow link the requests overlap.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.new_reads.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;
@@ -271,7 +277,7 @@ impl<P, R> Replica<P, R> {
         self.step_core(turn, Input::Read { request });
     }
 
-    /// Completes the waiting reads whose index is at most `applied`.
+    /// Completes the waiting reads whose index is at most `applied`. No read completes while the state machine waits for a snapshot.
     pub(super) fn serve_reads(&mut self, turn: &mut Turn<P, R>, applied: Index) {
         if self.awaits_state() {
             return;
@@ -293,11 +299,11 @@ impl<P, R> Replica<P, R> {
                     if let Some(transitions) = &mut self.transitions
                         && let Some(waiters) = &mut transitions.detached_proposals
                     {
-                        // The group is moving to another shard, which will register the proposal.
+                        // The group is moving to another shard. That shard will submit the `Await` task below.
                         waiters.push((index, term, waiter));
                         return;
                     }
-                    // The worker that applies the entry responds to the client.
+                    // `Await` passes the waiter to the worker that applies the entry. That worker responds to the client.
                     let task = ApplyTask::Await(self.group, index, term, waiter);
                     turn.out.apply.push(task);
                 } else if let Some(ProposedChange {
@@ -306,6 +312,8 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
+                    // This returns a change whose caller needs its response now: one that this change displaces from its index, or
+                    // this change itself if its entry was already processed.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers
@@ -374,7 +382,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Queues a proposal, or refuses it if the shard has stopped after a fatal error.
+    /// Queues a proposal for its replica, or refuses it if the shard has stopped after a fatal error.
     pub(super) fn on_propose(&mut self, group: GroupId, payload: Bytes, waiter: P) {
         match &self.turn.fatal_error {
             Some(error) => self
@@ -386,6 +394,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Queues a read for its replica, or refuses it if the shard has stopped after a fatal error.
     pub(super) fn on_read(&mut self, group: GroupId, waiter: R) {
         match &self.turn.fatal_error {
             Some(error) => self

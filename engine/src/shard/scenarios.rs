@@ -2,7 +2,8 @@
 //!
 //! Only the `scenarios` feature compiles this module. Production builds do not include it.
 //!
-//! A **core** is the Raft state machine of one replica. A **turn** is one iteration of a shard's event loop.
+//! A **shard** is an event loop that runs many replicas, and a **turn** is one iteration of it. A **core** is the Raft logic of one
+//! replica. It takes inputs, and returns **effects** such as messages and log writes.
 
 use std::sync::Arc;
 
@@ -47,7 +48,8 @@ pub struct Node<'a, M> {
 }
 
 impl<M: StateMachine> Node<'_, M> {
-    /// Starts the shards as in production, except that all stored groups go to the first shard.
+    /// Creates the shards and restores the stored groups as in production, except that all groups go to the first shard. `P` and `R`
+    /// are the handles of clients that wait for a proposal and for a read.
     pub fn start<P, R>(self, seed: u64) -> Result<Vec<Shard<P, R>>, StartError> {
         self.config.validate()?;
         let start = Start {
@@ -76,12 +78,13 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(|replica| &replica.raft)
     }
 
-    /// Whether a group is moving from this shard to another. Its inputs may be queued meanwhile, and then handled in one turn.
+    /// Whether a group is moving from this shard to another. That group's inputs may be queued meanwhile, and then handled in one
+    /// turn.
     pub fn is_moving(&self) -> bool {
         self.moving.is_some()
     }
 
-    /// Returns the batch that a host writes when it stops this shard.
+    /// Returns the log writes that this shard makes at a clean shutdown. They hold the commit indexes that are not stored yet.
     pub fn write_before_stop(&mut self) -> Option<WriteBatch> {
         self.write_at_shutdown()
     }

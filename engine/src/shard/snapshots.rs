@@ -1,15 +1,19 @@
 //! Decides when a replica creates a snapshot and compacts its log, and installs the snapshots that a leader sends.
 //!
-//! The log can be compacted once the state is durable. A state machine that persists its own state only has to **flush** it, and
-//! needs no snapshot file. If that state becomes corrupt, a peer sends a snapshot. A replica may have no peer with data, however.
-//! It then still writes a snapshot file, its **fallback**, from which it can rebuild its state.
+//! The log can be compacted once the state machine's state is durable. A **save** makes it durable, in one of two ways: it writes a
+//! snapshot file, or it **flushes** a state machine that persists its own state. If a flushed state becomes corrupt, a peer sends a
+//! snapshot. A replica without a peer that could do so also writes a snapshot file, its **fallback**, to rebuild its state from.
 //!
 //! ```text
 //! enough entries are applied ─▶ a snapshot file is written, or the state is flushed ─▶ the log is compacted
 //! a peer needs compacted entries ─▶ a snapshot is created, unless one is recent enough ─▶ it is sent
 //! a snapshot arrives ─▶ Raft accepts it ─▶ the log is durably reset to continue after it ─▶ the state is restored
 //! ```
-//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while Raft has a membership change
+//! The **core** is the replica's Raft logic. The **apply stage** is the worker that runs the state machine. A [`Turn`] is the context
+//! of one iteration of the event loop (the [`Shard`]), and collects its output. A **witness** is a voter without state, whose entries
+//! have no payloads.
+//!
+//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while the core has a membership change
 //! that the state machine has not reached.
 
 use super::fetches::Fetches;
@@ -42,7 +46,7 @@ pub(super) struct Snapshots {
     is_save_running: bool,
     /// The first tick in which a snapshot may be created.
     paused_until: u64,
-    /// The bytes submitted to the apply stage (the worker that applies committed entries) since the last snapshot or flush.
+    /// The bytes submitted to the apply stage since the last save.
     bytes_since_save: u64,
     /// The index before which the most recent flush task deletes the snapshot files.
     deletes_before: Index,
@@ -50,7 +54,7 @@ pub(super) struct Snapshots {
     needed_by_peer: Index,
     /// The number of entries to keep, if an immediate compaction was requested.
     requested_log_length: Option<u64>,
-    /// Whether the last task was a flush, successful or not. A snapshot for a peer then has priority.
+    /// Whether the last save was a flush, successful or not. A snapshot for a peer then goes before the next flush.
     last_was_flush: bool,
     /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
@@ -101,15 +105,15 @@ impl Snapshots {
     }
 }
 
-/// Supplies the core (the replica's Raft state machine) with stored entries and snapshots.
+/// Supplies the core with stored entries and snapshots.
 pub(super) struct ReplicaSource<'a> {
     pub group: GroupId,
     /// The log's count of truncations and snapshot installations, by which stale reads are detected.
     pub rewrites: u64,
+    /// The reads of log entries that run in the background, and their results.
     pub fetches: &'a mut Fetches,
     pub snapshots: &'a mut Snapshots,
-    /// Whether the replica needs payloads. Only a witness, a voter without state, does not. A missing payload then counts as
-    /// damage.
+    /// Whether an entry without its payload counts as damaged. It does on every replica except a witness.
     pub needs_payloads: bool,
 }
 
@@ -129,6 +133,7 @@ impl Source for ReplicaSource<'_> {
         }
     }
 
+    /// Returns the newest snapshot if it covers `from`. Otherwise records that a peer needs one, so that `maybe_save` creates it.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot> {
         let newest = self.snapshots.newest.clone();
         let found = newest.filter(|snapshot| snapshot.index >= from);
@@ -157,7 +162,7 @@ impl<P, R> Replica<P, R> {
 
     /// Records a durable snapshot. It becomes the newest one if its index is higher.
     pub(super) fn record_snapshot(&mut self, snapshot: Snapshot) {
-        self.retention.on_file_used(snapshot.index);
+        self.retention.on_file_used(snapshot.index); // `retention` decides when an unused file is deleted
         if snapshot.index > self.snapshots.index() {
             self.snapshots.newest = Some(snapshot);
         }
@@ -192,12 +197,14 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the log should be compacted: on request, because it is long, or to get rid of an unreadable entry.
     fn is_compaction_due(&self, turn: &Turn<P, R>) -> bool {
+        // `applying` is the last index that was submitted to the apply stage.
         let submitted_index = self.raft.log().applying();
         let durable_index = self.snapshots.durable_index();
         let bytes_since_save = self.snapshots.bytes_since_save;
         let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
         let is_log_long = entries_since_save >= turn.config.snapshot_entries
             || bytes_since_save >= turn.config.snapshot_bytes;
+        // A snapshot writes the whole state, so a larger state waits for a longer log.
         let is_worth_cost = || {
             self.saves_by_flush(turn)
                 || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
@@ -210,7 +217,7 @@ impl<P, R> Replica<P, R> {
             || would_cover_unreadable
     }
 
-    /// Starts a snapshot or a flush if one is due, or if a peer needs a snapshot.
+    /// Starts a save if a compaction is due, if a peer needs a snapshot, or if the fallback is missing.
     pub(super) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
         let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
@@ -226,7 +233,7 @@ impl<P, R> Replica<P, R> {
         // If both are due, flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction,
         // and the constant flushes of a busy group must not block the peer's snapshot.
         if is_needed_by_peer && (self.snapshots.last_was_flush || !is_flush_due) {
-            // A snapshot for a peer needs a free transfer slot and disk space.
+            // A snapshot for a peer needs disk space, and one of the node's limited slots for transfers.
             if self.reserve_for_transfer(turn) {
                 return self.save_with_reservation(turn);
             }
@@ -244,7 +251,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether this is the only replica with data, and its snapshot and log are not enough to rebuild its state.
+    /// Whether this is the only voter with data, and its log is compacted beyond its newest snapshot. It could not rebuild its state.
     fn lacks_fallback(&self) -> bool {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
@@ -265,14 +272,16 @@ impl<P, R> Replica<P, R> {
         is_reserved
     }
 
-    /// Flushes the state and compacts the log without a fallback file, if the disk is almost too full for client writes. Otherwise:
+    /// Handles a due compaction for which no fallback could be started. A persistent state is flushed instead, so that the log can be
+    /// compacted. That makes an existing fallback useless, so it waits until the disk is almost too full for client writes, unless the
+    /// replica has no usable fallback anyway. Without this flush:
     /// 1. The disk has no space for another copy of the state.
     /// 2. The log grows until the disk is full.
-    /// 3. No deletion or compaction shortens it.
+    /// 3. Deleting data does not help, because the log still cannot be compacted.
     fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // An account's `floor` is the free space below which it refuses work of a priority. `Puts` are client writes, and `Spare`
-        // files are optional, so their floor is higher. The disk counts as almost full below the higher floor.
+        // The account tracks the free disk space. `floor` is the free space below which it refuses a kind of work. `Puts` are client
+        // writes. `Spare` files are optional, so their floor is higher. The disk counts as almost full below that higher floor.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.is_state_persistent
             && (self.lacks_fallback() || !account.fits(Priority::Puts, margin))
@@ -317,7 +326,8 @@ impl<P, R> Replica<P, R> {
         (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
-    /// Returns the index of the last compacted entry, as it will be after a requested compaction.
+    /// Returns the index up to which the log will be compacted after a requested compaction, as far as the peers' needs allow.
+    /// Without a request, returns the index up to which it is compacted now.
     fn next_compacted_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
         let end = Index(retained_entries.map_or(0, |retained_entries| {
@@ -337,7 +347,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Deletes the snapshot files up to the index `restored`. No flush is needed, because a restored state is already durable.
+    /// Deletes the snapshot files up to the index `restored`. A restored state is already durable, so the task gets index zero, and
+    /// flushes nothing.
     pub(super) fn delete_restored_files(&mut self, turn: &mut Turn<P, R>, restored: Index) {
         if self.savable_index(turn).is_some() {
             self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
@@ -357,12 +368,13 @@ impl<P, R> Replica<P, R> {
         snapshots
             .newest
             .take_if(|newest| newest.index < delete_before);
-        // `Keep` is the apply stage's flush task.
+        // The variant `Keep` means: flush the state, and keep only the files from `delete_before` on.
         let task = ApplyTask::Keep(self.group, index, delete_before);
         turn.out.apply.push(task);
     }
 
-    /// Creates a snapshot at an operator's request. Also postpones the deletion of the newest file, which may be current already.
+    /// Creates a snapshot at an operator's request. The newest file may be up to date already, and then serves as the result, so its
+    /// deletion is postponed.
     pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
         self.retention.on_file_used(self.snapshots.index());
         self.save(turn);
@@ -378,8 +390,8 @@ impl<P, R> Replica<P, R> {
         let Some(term) = self.raft.log().term(index).filter(|_| is_new) else {
             return;
         };
-        // A state that is replaying its log is behind the membership, and must not be saved. Otherwise:
-        // 1. Its snapshot names a later membership.
+        // A state that still replays the log can be older than the stored membership. Such a state must not be saved. Otherwise:
+        // 1. The snapshot has a membership from after its last entry.
         // 2. A peer installs it, and then votes and campaigns under a change that its log lacks.
         if index < self.raft.membership().index {
             return;
@@ -396,8 +408,8 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Replaces the pending snapshot with one of the current state, because entries may have been applied while it waited for a
-    /// worker. Returns false if no snapshot can start now. The save counts as running in both cases, until the worker reports.
+    /// Replaces the snapshot that has waited for a worker with one of the current state, because entries may have been applied
+    /// meanwhile. Returns false if no snapshot can start now. The save counts as running in both cases, until the worker reports.
     fn restart_save(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_save_running = false;
         self.save(turn);
@@ -438,7 +450,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Compacts the log after the state has become durable up to `index`. Only lagging peers still need those entries.
+    /// Compacts the log after the state has become durable up to `index`. Keeps the requested or configured number of entries before
+    /// `index`, and those that lagging peers still need.
     fn compact_after_save(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let requested_log_length = self.snapshots.requested_log_length.take();
         let retained_entries = requested_log_length.unwrap_or(turn.config.retain_entries);
@@ -456,7 +469,7 @@ impl<P, R> Replica<P, R> {
                 let pause = RETRY_ELECTION_TIMEOUTS * u64::from(turn.config.limits.election_ticks);
                 self.snapshots.is_save_running = false;
                 self.snapshots.paused_until = turn.ticks + pause;
-                self.mark_dirty(turn); // a quiesced replica must wake to count these ticks
+                self.mark_dirty(turn); // an idle replica gets no ticks, so it must wake for the pause to end
             }
             SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
@@ -511,6 +524,7 @@ impl<P, R> Replica<P, R> {
                 self.finish_restore(turn);
             }
             // The file to restore is corrupt or unreadable.
+            // `Input::SnapshotLost` tells the core that it needs another snapshot.
             SnapshotDone::Lost(index) => {
                 self.step(turn, Input::SnapshotLost(index));
                 self.finish_restore(turn);
@@ -547,7 +561,8 @@ impl<P, R> Replica<P, R> {
         turn.out.send.append(envelopes);
     }
 
-    /// Handles a peer's message. Only a witness accepts a snapshot without a file, which would erase any other replica's state.
+    /// Handles a peer's message that came without a snapshot file. Only a witness accepts such an `InstallSnapshot`, because it would
+    /// erase the state of any other replica.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             if self.is_witness || self.snapshot_makes_witness(snapshot) {
@@ -592,8 +607,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles a snapshot that the core has accepted. Its membership is stored in the same write that resets the log.
-    /// Apply tasks and membership changes that are pending from before the snapshot are dropped.
+    /// Handles a snapshot that the core has accepted. `write` resets the log, and gets the snapshot's membership too, so that both are
+    /// stored atomically. `batch` lists the work that waits until `write` is durable.
     pub(super) fn on_install(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -603,6 +618,8 @@ impl<P, R> Replica<P, R> {
     ) {
         self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
+        // `transitions` tracks the membership changes in progress. The snapshot supersedes the apply tasks that they hold back, and
+        // all changes up to its index. The callers of those changes get their responses now.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         let later = self
@@ -614,7 +631,8 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_response));
-        // A replica that is rejoining its group must keep its desired role and address in the new metadata.
+        // The description is the replica's metadata in the log. It includes the membership. For a replica that is rejoining its group,
+        // it must also keep the desired role and address.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
@@ -666,7 +684,8 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Handles a worker's report that it is ready to write the group's pending snapshot.
+    /// Handles a worker's report that it is ready to write the group's pending snapshot. If no snapshot can start now, the task
+    /// `Postpone` makes the worker report that, which ends the save.
     pub(super) fn on_begin_save(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);
@@ -677,7 +696,7 @@ impl<P, R> Shard<P, R> {
     }
 
     pub(super) fn on_snapshot_done(&mut self, group: GroupId, done: SnapshotDone) {
-        // `Forgotten` means that the snapshots of a group without a replica here were deleted.
+        // `Forgotten` reports the deletion of orphans: snapshot files of a group that has no replica on this node.
         if done == SnapshotDone::Forgotten {
             self.on_orphan_deleted(group);
         } else if !self.on_snapshot_done_during_removal(group, &done) {
@@ -685,6 +704,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Handles an `InstallSnapshot` message whose file has arrived.
     pub(super) fn on_snapshot_received(&mut self, envelope: Envelope) {
         let Message::InstallSnapshot { snapshot } = &envelope.message else {
             return;
@@ -700,7 +720,7 @@ impl<P, R> Shard<P, R> {
         replica.on_snapshot_received(turn, envelope);
     }
 
-    /// Handles the start or the end of a snapshot transfer to a peer.
+    /// Handles the start or the end of a snapshot transfer to a peer. `transfer` identifies it.
     pub(super) fn on_snapshot_sending(&mut self, transfer: Travelling, status: SnapshotSending) {
         let Travelling { group, to, index } = transfer;
         let turn = &mut self.turn;
@@ -726,7 +746,7 @@ impl<P, R> Shard<P, R> {
             replica.reservation.on_transfer_completed();
         }
         // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore
-        // verified only if the failure suggests corruption (`Suspect`). Only the newest file still exists.
+        // verified only if the failure suggests corruption (`Suspect`), and only if it is the newest, because older ones are deleted.
         if status == SnapshotSending::Suspect && replica.snapshots.index() == index {
             let verify = SnapshotTask::Verify(group, index);
             turn.out.snapshot_tasks.push(verify);

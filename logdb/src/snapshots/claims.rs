@@ -1,4 +1,10 @@
-//! Claims (reserves) disk space for snapshot files. Each file has a [`Claim`] on the [`Account`] that tracks the free space.
+//! Reserves disk space for snapshot files.
+//!
+//! An [`Account`] tracks the free space of a volume, and a [`Claim`] is a reservation in it. A *loan* is a claim that the account
+//! can take back when the disk runs low. The file must then be deleted.
+//!
+//! The *store* is the state machine's own durable copy of its state. Snapshot files get loans only if there is a store. Without
+//! one, a file may be the only durable copy of the state.
 
 use std::sync::Arc;
 
@@ -7,18 +13,18 @@ use multiraft_engine::types::GroupId;
 
 use crate::disk::Disk;
 
-/// Returns the size in bytes of a group's state in the state machine's durable store.
+/// Returns the size in bytes of a group's state in the store.
 type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
 
 /// Creates the claims for the files of one snapshot directory.
 pub(super) struct SpaceClaims {
     account: Arc<Account>,
-    /// Set if the state machine has a durable store, which shares the account. The account can then take back a file's space when
-    /// the disk runs low. Without a store it cannot, because a file may be the only durable copy of the state.
+    /// `None` if the state machine has no store. A store uses the same account as the snapshot files.
     store: Option<StateBytes>,
 }
 
 impl SpaceClaims {
+    /// Creates a separate account for the volume of `disk`. Received files must leave `reserve_bytes` free, or less on a small volume.
     pub fn without_store(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),
@@ -31,6 +37,7 @@ impl SpaceClaims {
         Self { account, store }
     }
 
+    /// Returns the account if it is shared with a store.
     pub fn shared_account(&self) -> Option<Arc<Account>> {
         self.store.as_ref().map(|_| Arc::clone(&self.account))
     }
@@ -41,13 +48,13 @@ impl SpaceClaims {
             // The size is not known in advance, so the claim starts empty.
             return Ok(Arc::new(self.account.claim_unchecked(0)));
         };
-        // The engine has usually made ("booked") the claim in advance. It has not for an operator's snapshot or an import.
+        // The engine has usually obtained the loan in advance. It has not for an operator's snapshot or an import.
         if let Some(claim) = self.account.take_granted_loan(group) {
             return Ok(claim);
         }
         self.account.measure();
         let claim = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
-        // `grant_loan` has listed the claim for a later writer. This call removes it from that list, because it is used now.
+        // `grant_loan` also keeps the loan for a later `take_granted_loan`. This call prevents a second file from getting it.
         self.account.take_granted_loan(group);
         Ok(claim)
     }
@@ -57,8 +64,8 @@ impl SpaceClaims {
         let Some(state_bytes) = &self.store else {
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
-        // A higher priority may use more of a nearly full disk. A group that cannot commit without this node gets the higher one
-        // (`Freeing`). Any other group gets that of clients' writes (`Puts`).
+        // A higher priority may use more of a nearly full disk. A group that cannot commit without this node gets the high priority
+        // of work that frees space (`Freeing`). Any other group gets the priority of clients' writes (`Puts`).
         let priority = if self.account.is_needed_by(group) {
             Priority::Freeing
         } else {

@@ -24,7 +24,7 @@ pub struct SnapshotReport {
     pub index: u64,
     /// The term of that entry, or `None` if the header or trailer is unreadable.
     pub term: Option<u64>,
-    /// Length of the file.
+    /// The length of the file.
     pub bytes: u64,
     /// A description of the problem, or `None` if the file is intact.
     pub problem: Option<String>,
@@ -55,6 +55,7 @@ pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
     Ok(reports)
 }
 
+/// Verifies one file. `group` and `index` come from its name, and must match its header.
 fn inspect_file(
     disk: &FsDisk,
     name: String,

@@ -1,6 +1,8 @@
 //! A fuzzing harness: turns arbitrary bytes into the actions of a snapshot sender that violates the protocol.
 //!
-//! A correct sender first sends an *offer*, which describes the snapshot file, and then the file in *chunks* ([`super::wire`]).
+//! A correct sender first sends an *offer*, which describes the snapshot file, and then the file in *chunks* ([`super::wire`]). The
+//! receiver keeps an incomplete file as a *partial* file, so that a new connection can resume it. When the file is complete, the
+//! receiver *delivers* an `InstallSnapshot` message for Raft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,6 +145,7 @@ impl Hostile {
     }
 }
 
+/// Panics unless the message is an `InstallSnapshot` whose file is in the store, with the same index, term and membership.
 fn check_delivered(store: &dyn SnapshotStore, envelope: &Envelope) {
     let Message::InstallSnapshot { snapshot } = &envelope.message else {
         panic!("delivered something else");
@@ -155,8 +158,9 @@ fn check_delivered(store: &dyn SnapshotStore, envelope: &Envelope) {
     );
 }
 
-/// The sender's end of one connection.
+/// One simulated connection, with both of its ends.
 struct Connection {
+    /// The receiver's end. The other fields are the sender's.
     incoming: Incoming,
     /// The bytes that were sent, but that the receiver has not read yet.
     bytes: BytesMut,
@@ -169,6 +173,7 @@ struct Connection {
 impl Connection {
     fn new(receiver: &Arc<Receiver>) -> Self {
         let node = |id| NodeId::new(id).expect("not 0");
+        // The ids of the two nodes, and of the sender's data directory (`incarnation`), are arbitrary.
         let ends = Ends {
             from: node(1),
             incarnation: 7,
@@ -186,7 +191,7 @@ impl Connection {
         self.bytes.extend_from_slice(&wire::encode(frame));
     }
 
-    /// Sends a correct offer for arbitrary bytes. They are not a valid snapshot, unless the store accepts any contents.
+    /// Offers arbitrary bytes as a file, with their correct length and checksum. A store that parses its files will reject them.
     fn offer_arbitrary_bytes(&mut self, data: &mut &[u8]) {
         self.file = take(data);
         let checksum = crc32fast::hash(&self.file);
@@ -222,7 +227,7 @@ impl Connection {
         self.send(&Frame::Offer(offer));
     }
 
-    /// Sends the next chunk: half of the remaining bytes, and at least 64 if that many remain.
+    /// Sends the next chunk of the offered file, if any bytes remain.
     fn send_next_chunk(&mut self) {
         if let Some(bytes) = self.next_bytes() {
             let offset = self.acked;
@@ -241,6 +246,7 @@ impl Connection {
         }
     }
 
+    /// Returns the next chunk: half of the unacknowledged bytes, and at least 64 if that many remain.
     fn next_bytes(&self) -> Option<Bytes> {
         let first = usize::try_from(self.acked).map_or(usize::MAX, |acked| acked);
         let rest = self.file.get(first..)?.len();
@@ -271,11 +277,13 @@ impl Connection {
     }
 }
 
+/// Picks one of `files` by the next input byte. Returns `None` if there are none.
 fn choose<'a>(files: &'a [Genuine], data: &mut &[u8]) -> Option<&'a Genuine> {
     let at = usize::from(take_byte(data)).checked_rem(files.len())?;
     files.get(at)
 }
 
+/// Returns an offer with this length and checksum. The group and the index come from small ranges, so that offers often collide.
 fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
     Offer {
         group: GroupId((take_byte(data) % 4).into()),
@@ -290,7 +298,7 @@ fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
     }
 }
 
-/// Returns an offer whose length and checksum are unrelated.
+/// Returns an offer with an arbitrary length and checksum, which belong to no file.
 fn arbitrary_offer(data: &mut &[u8]) -> Offer {
     let bytes = length(data);
     let checksum = take_byte(data).into();
@@ -309,7 +317,7 @@ fn length(data: &mut &[u8]) -> u64 {
 /// Returns the header of a long frame whose body is never sent.
 fn truncated_frame(data: &mut &[u8]) -> [u8; wire::HEADER_BYTES] {
     let mut header = [0; wire::HEADER_BYTES];
-    // Byte 6 is the third byte of the body's length, which thus counts in units of 64 KiB. Byte 8 is the frame's kind.
+    // Byte 6 is the third byte of the body's little-endian length, so the length is a multiple of 64 KiB. Byte 8 is the frame's kind.
     (header[6], header[8]) = (take_byte(data), take_byte(data) % 3);
     header
 }

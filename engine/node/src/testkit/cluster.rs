@@ -1,5 +1,8 @@
 //! A simulated cluster that tests a user's state machine. It controls the network, the faults, the clients, and the order in
 //! which the nodes run.
+//!
+//! Time advances in *ticks*. In each tick, every node runs a few *turns*, which are iterations of its engine's event loop. The
+//! *oracle* checks each replica against a reference copy of the state machine, and reports a [`Violation`] if they differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
@@ -28,7 +31,7 @@ use crate::node::membership;
 /// The id of each node's data directory. It is constant, because disks are never replaced.
 const INCARNATION: u64 = 1;
 const TICK: Duration = Duration::from_millis(100);
-/// The number of times that each node's event loop runs in a tick. One such iteration is a *turn*.
+/// The number of turns of each node in a tick.
 const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`].
 const ON_TIME_TICKS: u32 = 5;
@@ -40,7 +43,7 @@ const RECOVERY_TICKS: u32 = 3_000;
 /// A client's request: the group and the command. The engine returns it with the result, so that the two can be compared.
 type ClientRequest = (GroupId, Bytes);
 
-/// A running node, and the queued tasks of its background workers ("stages"), which the simulation runs at random times.
+/// A running node, and the queued tasks of its background workers. The simulation runs those tasks at random times.
 struct RunningNode<M: StateMachine> {
     /// The node's engine. `Recorder` wraps the user's state machine, and records its calls for the oracle.
     process: Process<Recorder<M>, ClientRequest, ()>,
@@ -73,7 +76,6 @@ impl<M, V> Subject<'_, M, V> {
 /// The simulated nodes, their disks and the network between them.
 pub(super) struct Cluster<'a, M: StateMachine, V> {
     subject: Subject<'a, M, V>,
-    /// Checks each replica against a reference copy of the state machine.
     oracle: Oracle<'a, M, V>,
     report: &'a mut Report,
     /// The generator for faults and commands. It is separate from `rng`, so that a seed gives the same faults and commands even if
@@ -86,14 +88,14 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     end: u32,
     nodes: Vec<NodeId>,
     groups: Vec<GroupId>,
-    /// The two disks of each node: one for the log, and one for snapshots.
+    /// The two simulated disks of each node: one for the log, and one for snapshots.
     disks: BTreeMap<NodeId, Disks>,
     running: BTreeMap<NodeId, RunningNode<M>>,
     /// The stopped nodes, and the ticks at which they start.
     start_ticks: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
     network: Vec<(u32, Envelope)>,
-    /// The nodes on one side of a partition, and the tick at which it heals.
+    /// The nodes on one side of the latest partition, and the tick at which that partition heals.
     partition: (BTreeSet<NodeId>, u32),
 }
 
@@ -121,6 +123,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
+    /// Runs the workload with faults, and then checks that the cluster recovers from a crash of all nodes.
     pub fn run(mut self) -> Result<(), Violation> {
         if self.nodes.is_empty() || self.groups.is_empty() {
             return Err((Rule::Settings, "the cluster is empty".to_owned()));
@@ -155,6 +158,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
+    /// Whether faults are injected in the current tick.
     fn has_faults(&self) -> bool {
         (WARM_UP_TICKS..self.end).contains(&self.tick)
     }
@@ -164,6 +168,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.report.trace.push(line);
     }
 
+    /// Queues an input for a node's next turn. The input is lost if the node is down.
     fn push(&mut self, node: NodeId, input: ShardInput<ClientRequest, ()>) {
         if let Some(running) = self.running.get_mut(&node) {
             running.process.inbox.push(input);
@@ -189,13 +194,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         for running in self.running.values_mut() {
             let (process, led) = (&mut running.process, running.leading.iter());
             let led = led.map(|(&group, since)| (group, TICK * (self.tick - since)));
+            // The first `machine` is the recorder, and the second is the user's state machine.
             let commands = process.machine.machine.on_time(&led.collect());
             process.inbox.extend(commands.into_iter().map(proposal));
         }
     }
 
     /// Injects at most one random fault. In each tick, a crash, a partition and a leadership transfer have a chance of 1 % each,
-    /// and a snapshot has 2 %.
+    /// and a requested snapshot has 2 %. A crash or a partition lasts for less than 80 ticks.
     fn inject_fault(&mut self) {
         let Replica(node, group) = self.random_replica();
         let until = self.tick + self.fault_rng.random_range(1..80);
@@ -227,9 +233,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.trace(node, "crashes");
         self.report.crashes += 1;
         let [log, snapshots] = &self.disks[&node];
-        // The power fails after up to two more disk operations. The log tries to write one last batch, and the process ends.
+        // The power fails after up to two more disk operations. `turn_writer` tries one last log write, and the node is then dropped.
         log.fail_from(log.operations() + self.rng.random_range(0..3));
         drop((running.process.turn_writer(), running));
+        // `crash` takes a seed, which decides what survives of the unsynced data.
         log.crash(self.rng.random());
         snapshots.crash(self.rng.random());
         self.network.retain(|(_, envelope)| envelope.from != node);
@@ -238,6 +245,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
+    /// Starts or restarts a node from its disks, and bootstraps all groups on it. A group that already exists is not affected.
     fn start(&mut self, node: NodeId) -> Result<(), Violation> {
         self.trace(node, "starts");
         let machine = self.subject.open_in(&format!("node-{node}"));
@@ -256,6 +264,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.oracle.check_calls(node, &process.machine)?;
         let member = |id: &NodeId| (id.get(), format!("node-{id}:1"));
         let members = membership(self.nodes.iter().map(member)).expect("valid addresses");
+        // The last field is the callback for the result, which is ignored.
         let create = |&group| ShardInput::Bootstrap(group, members.clone(), Box::new(drop));
         process.inbox.extend(self.groups.iter().map(create));
         self.start_ticks.remove(&node);
@@ -310,6 +319,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             if outcome == SnapshotSending::Completed {
                 self.push(to, ShardInput::SnapshotReceived(envelope));
             }
+            // Tell the sender how its transfer has ended.
             let sent = Travelling { group, to, index };
             self.push(from, ShardInput::SnapshotSending(sent, outcome));
         } else if !is_dropped {
@@ -317,8 +327,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// Runs one turn of a node. The log writer, the apply stage and the snapshot tasks each run only with some probability.
-    /// Batch sizes therefore vary, and further entries are applied between taking a snapshot and writing it.
+    /// Runs one turn of a node. The log write, the apply tasks and the snapshot tasks each run only with some probability. Batch sizes
+    /// therefore vary, and further entries are applied between taking a snapshot and writing it.
     fn turn(&mut self, node: NodeId, running: &mut RunningNode<M>) -> Result<(), Violation> {
         let turn = running.process.turn_shard(self.tick.into());
         let effects = turn.map_err(to_violation(Rule::Replication, node))?;
@@ -379,12 +389,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         Ok(())
     }
 
-    /// Runs one round of the apply stage, and checks that each client gets the output of its own command.
+    /// Runs the queued apply tasks, and checks that each client gets the output of its own command.
     fn apply(&mut self, node: NodeId, running: &mut RunningNode<M>) -> Result<(), Violation> {
         let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
         let round = process.applier.run(std::mem::take(tasks));
         let round = round.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
+        // The recorder returns the applied entry itself as the output.
         for ((group, command), result) in round.completions {
             let Ok(entry) = result else { continue };
             if entry.payload != command {
@@ -425,10 +436,12 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 }
 
+/// Returns the input that proposes a command. The request also serves as the client's handle.
 fn proposal((group, command): ClientRequest) -> ShardInput<ClientRequest, ()> {
     ShardInput::Propose(group, command.clone(), (group, command))
 }
 
+/// Returns a function that converts a node's error into a violation of `rule`.
 fn to_violation<E: Display>(rule: Rule, node: NodeId) -> impl Fn(E) -> Violation {
     move |error| (rule, format!("node {node}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The entry point of the cluster simulation, with its settings and its results.
+//! The entry point of a deterministic cluster simulation that tests an application's state machine, with its settings and results.
 
 use std::fmt::{self, Debug, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -88,7 +88,7 @@ pub enum Rule {
     Settings,
 }
 
-/// A broken rule, and the evidence.
+/// A violated rule, and the evidence.
 pub(super) type Violation = (Rule, String);
 
 /// Why a run failed. `Debug` prints the same as `Display`, so that `unwrap` is readable.
@@ -97,11 +97,11 @@ pub(super) type Violation = (Rule, String);
 pub struct Failure {
     /// The settings that repeat the run.
     pub simulation: Simulation,
-    /// The broken rule.
+    /// The violated rule.
     pub rule: Rule,
-    /// The node, the group, the entry and the values that differ.
+    /// A description of the violation: the node, the group, the entry and the values that differ.
     pub evidence: String,
-    /// [`Report::trace`] up to the failure.
+    /// The faults, elections and snapshots up to the failure, as in [`Report::trace`].
     pub trace: Vec<String>,
 }
 
@@ -129,13 +129,16 @@ impl Debug for Failure {
 /// - `inspect` returns the state of a group, or a digest of it. It is called after every entry, and may assert your invariants.
 /// - `workload` makes a command for a group from a random number.
 ///
-/// A reference state machine applies the committed entries one by one, without faults. Each replica's outputs must equal those of
-/// the reference. Its state must also equal the reference's after every batch, restore and restart. At the end all nodes lose power
-/// at once, and each replica must come back with every acknowledged command.
+/// A separate instance of your state machine, the reference, applies the committed entries one by one, without faults. Each replica's
+/// outputs must equal those of the reference. The replica's state must also equal the reference's after every batch, restore and
+/// restart. At the end all nodes lose power at once, and each replica must come back with every acknowledged command.
 ///
-/// The state machine's own directory is a real one, and a crash only drops the state machine without a flush. The simulation
-/// therefore cannot detect a missing `fsync` in it. A seed repeats a run exactly, unless the state machine has threads or clocks of
-/// its own. Memberships do not change.
+/// The simulation has these limits:
+///
+/// - It cannot detect a missing `fsync` in your state machine. The directory that `open` gets is on the real disk, and a simulated
+///   crash only drops the state machine without a flush.
+/// - A seed does not repeat a run exactly if the state machine has threads or clocks of its own.
+/// - Memberships do not change.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};
@@ -161,7 +164,7 @@ impl Debug for Failure {
 /// ```
 ///
 /// # Errors
-/// The first broken rule, with the seed, the evidence and the events before it.
+/// The first violated rule, with the seed, the evidence and the events before it.
 pub fn simulate<M, V, C>(
     simulation: Simulation,
     open: impl Fn(&Path) -> M,

@@ -1,7 +1,17 @@
-//! The log's interface to the apply stage, which runs the state machine on committed entries (Raft §5.3).
+//! The log's interface to the *apply stage*, the worker that runs the state machine on committed entries (Raft §5.3).
 //!
-//! Applying stops while the state is missing, while a snapshot is being restored, and at an entry that the state machine cannot
-//! apply. [`crate::raft::extensions::refill`] describes how a replica recovers from these conditions.
+//! The log tracks two indexes: `applied <= applying`. Entries up to `applying` were handed to the apply stage, and entries up to
+//! `applied` were reported back as applied. In this file, the *state* is the state machine's data. No entries are handed out in
+//! these cases:
+//!
+//! | Case | Field |
+//! |---|---|
+//! | The state is lost. | `state_missing` |
+//! | An entry that was not handed out yet cannot be read from the disk. | `unreadable` |
+//! | The state machine has yet to restore a snapshot. | `snapshot`, which holds the snapshot's index |
+//! | The state machine cannot apply the next entry. | `is_halted` |
+//!
+//! [`crate::raft::extensions::refill`] describes how a replica recovers from them.
 
 use super::{ApplyRule, RaftLog};
 use crate::block::Block;
@@ -10,7 +20,7 @@ use crate::traits::LogError;
 use crate::types::Index;
 
 impl RaftLog {
-    /// Marks the state as missing. Nothing is applied until a snapshot is restored.
+    /// Records that the state is lost. Nothing is applied until a snapshot is restored.
     pub fn await_state(&mut self) {
         self.snapshot = None;
         self.state_missing = true;
@@ -28,7 +38,8 @@ impl RaftLog {
         self.is_halted
     }
 
-    /// Records that the entry at `index` cannot be read. Returns whether it is now the last unreadable entry, and was not before.
+    /// Records that the entry at `index` cannot be read. Only the highest such index is kept, and only for an entry that is still in
+    /// the log. Returns whether that index has changed.
     pub fn on_unreadable(&mut self, index: Index) -> bool {
         let has_changed = self.unreadable.max(self.compacted.0) < index && index <= self.last;
         if has_changed {
@@ -42,23 +53,24 @@ impl RaftLog {
         self.unreadable
     }
 
-    /// Whether a snapshot is needed, or is being written or restored.
+    /// Whether applying waits for a snapshot: either for one that has yet to arrive, or for the restore of one that has arrived.
     pub fn has_pending_snapshot(&self) -> bool {
         self.snapshot.is_some() || self.is_state_missing()
     }
 
-    /// Whether the replica needs a snapshot that has not arrived yet: its state is lost, or an unapplied entry is unreadable.
+    /// Whether the replica needs a snapshot that has not arrived yet. Besides a lost state (the field `state_missing`), this covers a
+    /// state that cannot advance because an entry ahead of it is unreadable.
     pub fn is_state_missing(&self) -> bool {
-        // `applying` is the last index that was handed to the apply stage.
         self.state_missing || self.applying < self.unreadable
     }
 
-    /// Returns the lowest snapshot index from which this log can continue: all later entries are present and readable.
+    /// Returns the lowest index that a snapshot must have to replace the state. All later entries are in the log and readable.
     pub fn state_floor(&self) -> Index {
         self.compacted.0.max(self.unreadable)
     }
 
-    /// Replaces a lost state with a snapshot whose last entry is in the log, and keeps the log.
+    /// Records that the state will be restored from the snapshot at `index`, and keeps the log. The replica must need a snapshot
+    /// ([`Self::is_state_missing`]), and the log must be able to continue from `index`.
     ///
     /// The snapshot may be older than the applied index. The entries after it are then applied again.
     pub fn replace_state(&mut self, index: Index) {
@@ -84,10 +96,12 @@ impl RaftLog {
 
     /// Records that the state machine has applied up to `index`.
     ///
-    /// A report about a state that is being replaced is ignored. Its index can be higher than that of the replacing snapshot.
+    /// A late report about an earlier state is ignored. Its index can be higher than that of the snapshot that replaces this state.
     pub fn on_applied(&mut self, index: Index) {
         let is_superseded = match self.snapshot {
+            // During a restore, only the report of that restore counts.
             Some(snapshot) => index != snapshot,
+            // While the state is lost, a report counts only if it is about entries that are still with the apply stage.
             None => self.state_missing && !(self.applied..=self.applying).contains(&index),
         };
         if is_superseded {
@@ -101,6 +115,7 @@ impl RaftLog {
         );
         self.applied = index;
         self.snapshot = None;
+        // Forget the applied batches (kept as last index and size), and the applied configuration changes.
         while self
             .apply_batches
             .front()
@@ -132,11 +147,12 @@ impl RaftLog {
         self.apply_batches.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Returns the last index that may be applied now, and the bytes that the apply stage still accepts.
+    /// Returns the last index that may be applied now, and the bytes that the apply stage still accepts. Returns `None` if no entry
+    /// can be handed out.
     fn apply_limits(&self, max_bytes: usize) -> Option<(Index, usize)> {
         let end = match self.apply_rule {
             ApplyRule::Durable => self.commit.min(self.durable),
-            ApplyRule::WithWrite => self.commit,
+            ApplyRule::WithWrite => self.commit, // the caller makes the entries durable before it applies them
         };
         let queued_bytes = self.applying_bytes();
         let accepts_more =
@@ -144,7 +160,8 @@ impl RaftLog {
         (accepts_more && self.applying < end).then(|| (end, max_bytes - queued_bytes))
     }
 
-    /// Returns the next committed blocks that the [`ApplyRule`] permits, if the apply stage holds less than `max_bytes`.
+    /// Hands out the next committed entries that the [`ApplyRule`] permits, if the apply stage holds less than `max_bytes`. `source`
+    /// supplies the entries that are not cached.
     pub fn take_committed(
         &mut self,
         max_bytes: usize,
