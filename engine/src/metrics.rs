@@ -4,7 +4,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// The counters of one node, summed over its Raft groups. A shard is one of the event loops that run these groups.
+/// The counters of one node, summed over its Raft groups. A *shard* is one of the event loops that run these groups, and a *turn* is
+/// one iteration of such a loop.
 #[derive(Debug, Default, Clone)]
 pub struct Metrics {
     /// Proposals that were accepted into a shard's input queue.
@@ -17,17 +18,17 @@ pub struct Metrics {
     pub applied: Counter,
     /// New leaders that this node has learned of.
     pub leader_changes: Counter,
-    /// Replicas that stopped because their state or their log failed.
+    /// Replicas that stopped because their state machine failed, or their log entries were unreadable.
     pub halted: Counter,
-    /// Loop iterations ("turns") of all shards.
+    /// Turns of all shards.
     pub turns: Counter,
-    /// The number of times that a loop iteration has accessed a replica.
+    /// The number of times that a shard has looked up a replica during a turn.
     pub visits: Counter,
     /// Groups moved from one shard to another.
     pub moved: Counter,
     /// Messages from peers that were dropped because a shard's input queue was full.
     pub dropped_messages: Counter,
-    /// 1 once the log or the state machine has failed. The host then serves nothing.
+    /// 1 once the node's log or state machine has failed as a whole. The node is then *fenced*: it serves nothing until a restart.
     pub fenced: Gauge,
 }
 

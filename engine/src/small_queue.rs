@@ -9,8 +9,9 @@ use std::ops::Index;
 /// A queue whose methods behave like those of [`VecDeque`].
 #[derive(Debug, Clone)]
 pub(crate) struct SmallQueue<T> {
-    /// `None` only in an empty queue.
+    /// The first item. It is `None` only in an empty queue.
     first: Option<T>,
+    /// The items after the first. They are allocated when the queue first holds two items.
     #[expect(
         clippy::box_collection,
         reason = "one word in each replica instead of four"
@@ -114,6 +115,7 @@ impl<T> SmallQueue<T> {
         *self = Self::default();
     }
 
+    /// Frees unused memory, including the whole heap allocation if at most one item is left.
     pub fn shrink_to_fit(&mut self) {
         self.tail.take_if(|tail| {
             tail.shrink_to_fit();

@@ -1,7 +1,13 @@
 //! The engine's interfaces to the log and the network: [`Log`], [`Transport`], and the observers through which they call back.
 //!
-//! A *shard* is an event loop that runs many groups. A *quiesced* group is idle, and sends no heartbeats. A group's *description*
-//! is the metadata that the engine stores with its log, such as the membership.
+//! Terms in this module:
+//!
+//! - A *shard* is an event loop that runs many groups.
+//! - The log's *writer* is the thread that writes and syncs the batches of all shards.
+//! - A *block* is an encoded run of log entries of one term.
+//! - A group's *description* is the metadata that the engine stores with the group's log, such as the membership.
+//! - A *quiesced* group is idle, and has paused its heartbeats and election timers. Its leader starts the pause with a *request to
+//!   quiesce*, which is [`Message::Rest`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +22,7 @@ use crate::types::{GroupId, HardState, Index, NodeId, Term};
 
 /// The changes of one group in one loop iteration, which must become durable atomically.
 ///
-/// The log applies them in the order of the fields: removal, description, restart, compaction, truncation, blocks, hard state.
+/// The log applies them in the order in which the fields are declared.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupWrite {
     /// The group.
@@ -80,7 +86,7 @@ pub struct StoredGroup {
     pub hard_state: HardState,
     /// The index and term of the last compacted entry, or zeros if the log was never compacted.
     pub compacted: (Index, Term),
-    /// `(first index, last index, term)` of each run of entries of one term, gapless.
+    /// `(first index, last index, term)` of each run of entries of one term, in index order and without gaps.
     pub terms: Vec<(Index, Index, Term)>,
 }
 
@@ -154,7 +160,7 @@ pub trait Log: Send + Sync + 'static {
     /// would block the compaction that frees space.
     fn room(&self) -> Room;
 
-    /// Whether the disk has free space for new entries. Hard states, truncations and compactions use a separate reserve.
+    /// Whether the disk is not [full](Room::Full). A [busy](Room::Busy) log also has room in this sense.
     fn has_room(&self) -> bool {
         self.room() != Room::Full
     }
@@ -165,8 +171,8 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
-    /// Whether the log accepts this group's entries although the disk is full. The group's quorum then needs this replica, to
-    /// commit the entries that free space.
+    /// Whether the log accepts this group's entries although the disk is full. It does so if the group has no quorum without this
+    /// replica, and so could not commit the entries that free space.
     #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {
         false
@@ -181,7 +187,8 @@ pub trait LogObserver: Send + Sync + 'static {
     /// All batches of `shard` up to `ticket` are on stable storage.
     fn on_durable(&self, shard: u32, ticket: u64);
 
-    /// Like [`Self::on_durable`], but called when the writer is otherwise idle. The observer may do brief work, and may append.
+    /// Like [`Self::on_durable`], but called when the writer has no other work. The observer may then use the writer's thread to
+    /// process the event itself, if that is brief, and may call [`Log::append`].
     #[doc(hidden)]
     fn run_durable(&self, shard: u32, ticket: u64) {
         self.on_durable(shard, ticket);
@@ -195,7 +202,7 @@ pub trait LogObserver: Send + Sync + 'static {
     fn on_reclaimed(&self, group: GroupId, index: Index);
 
     /// The log cannot read some of the group's entries that are not compacted yet. `index` is the last of them. Until they are
-    /// compacted, the log cannot free the space of later entries of any group. The call is repeated for as long as this lasts.
+    /// compacted, the log cannot free the space of later entries of any group. The call is repeated until then.
     fn on_unreadable(&self, group: GroupId, index: Index);
 }
 
@@ -229,7 +236,7 @@ impl std::fmt::Display for PeerAddress {
     }
 }
 
-/// Identifies an append, or a leader's request to quiesce ("rest"), that this node's transport has dropped.
+/// Identifies an append, or a request to quiesce, that this node's transport has dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unsent {
     /// The group.
@@ -256,7 +263,7 @@ impl Unsent {
     }
 }
 
-/// The maximum time between two frames from a peer that sends pings ("pulses"). See [`Transport::pulses`].
+/// The maximum time between two frames from a peer that sends frequent pings. See [`Transport::pulses`].
 #[doc(hidden)]
 pub const PULSE_PERIOD: Duration = Duration::from_millis(200);
 
@@ -265,14 +272,15 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues messages without blocking. Returns the appends and requests to quiesce that were dropped at once, so that their
     /// leaders need not discover the loss from the peer's responses.
     ///
-    /// - Appends, snapshots and forwarded proposals to one peer stay in order.
-    /// - All other messages also stay in order, but may overtake the first kind. Heartbeats and votes thus do not wait for data.
+    /// - Appends, snapshots and forwarded proposals to one peer stay in order among themselves.
+    /// - All other messages also stay in order among themselves, but may overtake those three. Heartbeats and votes thus do not wait
+    ///   for data.
     /// - No message is delivered twice.
     /// - A full queue, an unknown peer or a broken connection drops messages, which Raft tolerates.
     ///
-    /// [`Message::AmIMember`] is also used to wake a quiesced replica, and is not repeated in that case. A transport should
-    /// therefore drop it only when the connection breaks. If it is lost, the replica wakes only at its next request, or at the end
-    /// of its quiescence period.
+    /// [`Message::AmIMember`] has a second use: it wakes a quiesced replica. The engine does not repeat such a wake-up, so a transport
+    /// should drop this message only when the connection breaks. If it is lost, the replica wakes only at its next request, or at the
+    /// end of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
     /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of
@@ -286,8 +294,10 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether this node may replace the member that has the same id and is recorded at `address`. That is allowed if no process
-    /// with this id runs there. If an operator has told the node to join, an address that does not respond also counts as vacant.
+    /// Whether no other process with this node's id runs at `address`. A node that has lost its data asks to replace the member that
+    /// has its id. The engine first calls this method with that member's address, because the member might still be running.
+    ///
+    /// `is_join_requested` says that an operator has told the node to join. An address that does not respond then counts as vacant.
     ///
     /// The call never blocks. False can also mean that the check is not finished, so the caller asks again later.
     #[doc(hidden)]
@@ -295,8 +305,8 @@ pub trait Transport: Send + Sync + 'static {
         true
     }
 
-    /// Returns a counter for each connected peer that sends a frame or a ping in every [`PULSE_PERIOD`]. The counter changes with
-    /// every frame, so an unchanged counter reveals a silent peer.
+    /// Returns a liveness counter for each connected peer that sends a frame (messages or a ping) in every [`PULSE_PERIOD`]. The
+    /// counter changes with every frame, so an unchanged counter reveals a silent peer.
     #[doc(hidden)]
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         BTreeMap::new()
@@ -352,7 +362,8 @@ pub trait TransportObserver: Send + Sync + 'static {
     /// Receives validated messages from one peer. In each, `from` is the connection's peer and `to` is this node.
     fn on_messages(&self, envelopes: Vec<Envelope>);
 
-    /// Like [`Self::on_messages`], but called without any lock held. The observer may do brief work, and may call the transport.
+    /// Like [`Self::on_messages`], but called without any lock held. The observer may then use the calling thread to process the
+    /// messages itself, if that is brief, and may call the transport.
     #[doc(hidden)]
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         self.on_messages(envelopes);
@@ -367,7 +378,8 @@ pub trait TransportObserver: Send + Sync + 'static {
         state: ConnectionState,
     );
 
-    /// Reports the progress of a snapshot transfer to a peer. The reports of one transfer arrive in order.
+    /// Reports the progress of a snapshot transfer to a peer. `snapshot` identifies the transfer, and `sending` is its new state.
+    /// The reports of one transfer arrive in order.
     fn on_snapshot_sending(&self, snapshot: Travelling, sending: SnapshotSending);
 
     /// Whether a snapshot of `group` from the node `from` may be stored. Called before its first byte is written. May block.

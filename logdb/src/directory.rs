@@ -1,13 +1,14 @@
 //! The lock and the identity file of the log's directory.
 //!
 //! The lock admits one process at a time. The identity file binds the directory to one cluster id and one node id. It also holds
-//! the *incarnation*, which is the directory's random id. That id seeds the log's checksums, and lets peers detect a wiped node.
+//! the *incarnation*, a random id that each new log gets. The incarnation seeds the log's checksums, and lets peers detect that a
+//! node has lost its log.
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
 //!     IDENTITY             JSON: format, cluster, node, incarnation, checksum; written once
-//!     0000000000000007.seg the segments in use, and the prepared next one
-//!     spare-0.seg          a new file or a freed segment, for later use
+//!     0000000000000007.seg a segment, which is one file of the log; the next segment is created in advance
+//!     spare-0.seg          an unused file that will become a segment
 //! ```
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
@@ -45,10 +46,10 @@ struct IdentityFile {
     cluster_id: u64,
     node: u32,
     incarnation: u64,
-    /// The checksum of the other fields. Files of early versions lack it. Without it:
+    /// The checksum of the other fields. Files of early versions lack it. It prevents this sequence:
     /// 1. A bit of the incarnation flips.
-    /// 2. Every batch fails its checksum, because the incarnation is the seed.
-    /// 3. A log that holds votes is mistaken for a new one.
+    /// 2. Every record in the log fails its checksum, because the incarnation is the seed.
+    /// 3. The log seems empty although it holds votes.
     checksum: Option<u32>,
 }
 
@@ -131,10 +132,10 @@ pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64)
     Ok((lock, identity, found.incarnation))
 }
 
-/// Durably creates a directory with mode 0700. An existing directory loses its group and world permissions, because a copy or a
-/// restore often adds them.
+/// Durably creates a directory with mode 0700. If the directory exists, its group and world permissions are removed, because a copy
+/// or a restore often adds them.
 ///
-/// A directory that belongs to another user, or is shared like `/tmp`, keeps its mode. A warning is logged instead.
+/// A directory that belongs to another user, or has the sticky bit like `/tmp`, keeps its mode. A warning is logged instead.
 ///
 /// # Errors
 /// [`Error::CannotCreate`].
@@ -146,7 +147,7 @@ pub fn create_private_dir(dir: &Path) -> Result<(), Error> {
     })?;
     let mode = found.permissions().mode();
     let private = mode & !0o077;
-    let is_shared = mode & libc::S_ISVTX != 0;
+    let is_shared = mode & libc::S_ISVTX != 0; // the sticky bit
     if mode != private
         && (is_shared || std::fs::set_permissions(dir, Permissions::from_mode(private)).is_err())
     {
@@ -169,7 +170,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    // Without this sync: 1. the log acknowledges a write; 2. power fails; 3. the whole directory is gone.
+    // Without a sync of the parent, a power failure could lose the whole directory, with writes that the log has acknowledged.
     File::open(parent)?.sync_all()
 }
 
@@ -244,7 +245,7 @@ fn check_identity(dir: &Path, found: &IdentityFile, expected: Identity) -> Resul
     Ok(found.incarnation)
 }
 
-/// Creates the identity file, and returns the new incarnation. Fails if segments exist, because their identity file was lost.
+/// Creates the identity file, and returns the new incarnation. Fails if segments exist, which means that an identity file was lost.
 fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
     let names = std::fs::read_dir(dir).map_err(Error::io("listing the log directory"))?;
     for name in names {
@@ -260,7 +261,7 @@ fn create_identity(dir: &Path, identity: Identity) -> Result<u64, Error> {
 
 /// Generates and stores a new incarnation.
 ///
-/// An empty log needs a new one, because it may have lost data that it acknowledged under the old one. Otherwise:
+/// An empty log needs a new incarnation, because the node may have lost data that it acknowledged under the old one. Otherwise:
 /// 1. An operator deletes the segments, and leaves `IDENTITY`.
 /// 2. The node starts with an empty log, under the incarnation that its peers know.
 /// 3. It votes a second time in a term, and the peers count that vote.

@@ -10,9 +10,9 @@
 //! - After a failed sync, the file's state is unknown: the kernel may have marked the lost pages clean (fsyncgate). A failed sync
 //!   is therefore never retried.
 //!
-//! The real disk writes batches with direct I/O where it can. A durable write then takes one system call and no copy into the
-//! page cache. For 4 KiB, that was measured to be faster than a write and a sync. `io_uring` is not used: many systems forbid it,
-//! and it was measured to be slower with a single write in flight, which is all that the log ever has.
+//! The log writes its records in *batches*, one at a time. The real disk writes a batch with direct I/O where it can. A durable write
+//! then takes one system call and no copy into the page cache. For 4 KiB, that was measured to be faster than a write and a sync.
+//! `io_uring` is not used: many systems forbid it, and it was measured to be slower with only one write in flight.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -76,7 +76,7 @@ pub trait Disk: Send + Sync + 'static {
     }
     /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns the free space and the total size of the file system. The default reports an unknown size, which counts as large.
+    /// Returns the free space and the total size of the file system. The default does not know the size, and assumes a large one.
     #[doc(hidden)]
     fn volume(&self) -> io::Result<Volume> {
         self.free_bytes().map(Volume::large)
@@ -95,8 +95,8 @@ pub trait Disk: Send + Sync + 'static {
 pub trait DiskFile: Send + Sync + 'static {
     /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Returns the length of the part that has been written. The rest is only [reserved](Disk::allocate). The result affects only
-    /// performance.
+    /// Returns the length of the file's initial part that has been written. The rest is only [reserved](Disk::allocate). A wrong
+    /// result can cost performance, but not correctness.
     #[doc(hidden)]
     fn written_bytes(&self) -> u64 {
         self.len().unwrap_or(0)
@@ -115,7 +115,7 @@ pub trait DiskFile: Send + Sync + 'static {
         self.sync_data()
     }
     /// Drops the file from the page cache, so that later reads come from the device. A failed sync of an earlier process may have
-    /// left cached pages that are marked clean and were never written. Call it after `sync_data`.
+    /// left cached pages that are marked clean and were never written. Call `sync_data` first, because dirty pages are not dropped.
     fn drop_cache(&self) -> io::Result<()>;
     /// Maps the whole file into memory, or returns `None` if the disk cannot. The file must not be written while the map exists.
     fn map(&self) -> io::Result<Option<Map>> {
@@ -169,7 +169,8 @@ impl FsDisk {
         Self { writes, ..self }
     }
 
-    /// Creates and syncs a file. Before the sync, `prepare` gets the file and whether its space could be reserved.
+    /// Creates a file of `bytes` bytes, and syncs it. Before the sync, it calls `prepare(file, is_reserved)`. `is_reserved` is false
+    /// if the file system cannot reserve space without writing it.
     fn create_with(
         &self,
         name: &str,
@@ -184,8 +185,8 @@ impl FsDisk {
         // `fallocate` detects a full disk before anything is written, and makes the extents contiguous.
         let made = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
         {
-            Ok(()) => prepare(&file, true),
-            Err(Errno::OPNOTSUPP) => prepare(&file, false),
+            Ok(()) => prepare(&file, /* is_reserved */ true),
+            Err(Errno::OPNOTSUPP) => prepare(&file, /* is_reserved */ false),
             Err(errno) => Err(errno.into()),
         };
         if let Err(error) = made.and_then(|()| file.sync_all()) {
@@ -196,6 +197,7 @@ impl FsDisk {
         Ok(self.file(file, None))
     }
 
+    /// Wraps an open file. `direct` is an optional second descriptor of it, for synchronous direct writes.
     fn file(&self, file: File, direct: Option<File>) -> Arc<dyn DiskFile> {
         let syncs = self.syncs.clone();
         Arc::new(FsFile {
@@ -205,13 +207,14 @@ impl FsDisk {
         })
     }
 
+    /// Fills the file with zeros, with direct I/O if possible. Only direct writes are throttled by `pause`.
     fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
-        // As the `pause` callback, `drop` does nothing.
+        // `&drop` serves as a `pause` callback that does nothing, here and below.
         let buffered = || Self::write_pieces(file, bytes, &drop);
         if self.writes == Writes::Buffered {
             return buffered();
         }
-        // Through the page cache the whole file would reach the disk at once, and the log's batches would wait behind it.
+        // Buffered zeros would all reach the disk at once, at the sync, and the log's batches would wait behind them.
         let flags = fcntl_getfl(file)?;
         let direct = fcntl_setfl(file, flags | OFlags::DIRECT).map_err(io::Error::from);
         let direct = direct.and_then(|()| Self::write_pieces(file, bytes, pause));
@@ -222,6 +225,7 @@ impl FsDisk {
         }
     }
 
+    /// Writes `bytes` zeros in pieces, and calls `pause` with the offset before each piece.
     fn write_pieces(file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
         const PIECE_BYTES: usize = 256 << 10;
         let zeros = PageBuffer::zeroed(PIECE_BYTES);
@@ -355,7 +359,7 @@ impl DiskFile for FsFile {
     }
 
     fn written_bytes(&self) -> u64 {
-        // `SEEK_HOLE` finds reserved space, unless a read has brought its pages into the cache.
+        // `SEEK_HOLE` regards reserved, unwritten space as a hole, but only if its pages are not in the page cache.
         self.drop_cache().ok();
         rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Hole(0)).unwrap_or(0)
     }
@@ -377,7 +381,8 @@ impl DiskFile for FsFile {
         self.syncs.inc();
         let written = self.direct.as_ref().map(|d| d.write_all_at(bytes, offset));
         match written {
-            // The kernel may have done a short write that ends within a page. The buffered write below repeats all bytes.
+            // Direct I/O was rejected, possibly after a short write that ended within a page. The buffered write below repeats
+            // all bytes.
             Some(Err(error)) if is_unsupported(&error) => {}
             Some(written) => return written,
             None => {}

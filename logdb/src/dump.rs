@@ -25,11 +25,13 @@ impl StoppedLog {
     /// # Errors
     /// [`Error::Locked`] while a node runs. [`Error::Corrupt`] and the other errors that would prevent a node's start.
     pub fn open(dir: &Path) -> Result<Self, Error> {
+        // The incarnation is the log's random id, which seeds its checksums.
         let (lock, _, incarnation) = directory::open_existing(dir)?;
         let disk = FsDisk::new(dir, Access::ReadOnly);
         let mut scan = scanner(&disk, incarnation).scan()?;
         let lock = Arc::new(lock);
-        // The table reads segments through memory maps. Returned blocks may outlive `self`, so each map keeps the lock alive.
+        // `scan.table` lists the log's segment files, and reads them from `disk` through memory maps. Returned blocks point into
+        // these maps and may outlive `self`, so each map keeps the directory locked.
         scan.table.read_from(Arc::new(disk));
         scan.table.guard_maps(Arc::<DirectoryLock>::clone(&lock));
         Ok(Self {
@@ -43,8 +45,8 @@ impl StoppedLog {
         &self.state.stored
     }
 
-    /// Returns the blocks with the entries `first..=last`, trimmed to that range. The result stops at `max_bytes`,
-    /// but has at least one block.
+    /// Returns the group's entries `first..=last`, as blocks (encoded runs of entries) that are trimmed to that range. The result
+    /// stops early at `max_bytes`, but has at least one block.
     ///
     /// # Errors
     /// As [`Log::read`](multiraft_engine::traits::Log::read).

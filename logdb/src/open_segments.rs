@@ -1,9 +1,11 @@
-//! The file descriptors and memory maps of segments, and the limit on how many full segments are open.
+//! The file descriptors and memory maps of the log's segment files, and the limit on how many of these files are open.
 //!
-//! A log of many gigabytes has more segments than a process may have open files. A full segment is therefore closed when the next
-//! one starts. A read reopens it, and closes the least recently read segment if too many are open.
+//! The log appends to one segment at a time. All earlier segments are *full*, and are only read. A large log has more segments than
+//! a process may have open files, so a segment is closed when it becomes full. A read reopens it, and closes the least recently read
+//! segment if too many are open.
 //!
-//! The lock of the log's state is held while a segment is opened or closed, and while a freed segment is checked for readers.
+//! The log reuses the file of a segment that it no longer needs, but only after the last reader has finished. This module therefore
+//! also tracks the readers. The caller must hold the log's state lock while it opens or closes a segment, or checks for readers.
 
 use std::io;
 use std::sync::atomic::{Ordering, fence};
@@ -16,7 +18,7 @@ use crate::map::Map;
 
 /// The upper bound for open full segments, whatever the process's limit is.
 const MAX_OPEN: u64 = 512;
-/// Full segments may use one in this many of the process's descriptors. Connections and the key-value store need the rest.
+/// Full segments may use the process's descriptor limit divided by this number. Connections and the key-value store need the rest.
 const DESCRIPTOR_DIVISOR: u64 = 8;
 /// The descriptor limit that is assumed if the process has none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;
@@ -30,7 +32,7 @@ pub(crate) fn max_open() -> usize {
 }
 
 /// Raises the process's soft limit on open files to its hard limit, and returns that limit. A node needs a descriptor for each
-/// connection, each segment that is being read, and each table of its store.
+/// connection, each segment that is being read, and each table file of its key-value store.
 ///
 /// # Errors
 /// The operating system's error. The limit is then unchanged.
@@ -48,9 +50,9 @@ pub fn raise_open_files() -> io::Result<u64> {
 pub(crate) struct OpenSegment {
     file: Option<Arc<dyn DiskFile>>,
     map: Option<Map>,
-    /// The handles that readers still held when the segment was closed.
+    /// The handles that readers still held when the segment was closed. They show whether those readers have finished.
     closed_files: Vec<Weak<dyn DiskFile>>,
-    /// The value of the log's read counter at the last read of this segment.
+    /// The value of the log's read counter at the last read of this segment. The lowest value marks the least recently read segment.
     pub(crate) last_read: u64,
 }
 
@@ -79,9 +81,11 @@ impl OpenSegment {
         Ok(file)
     }
 
-    /// Returns the segment's memory map, if the disk supports maps. The segment must be full, so that its bytes cannot change.
+    /// Returns the segment's memory map. Returns `None` if the disk supports no maps, or if the segment is closed and has no map.
+    /// The segment must be full, so that its bytes cannot change.
     ///
-    /// A new map keeps `guard` alive. The guard is the lock on the log's directory, which must outlive all mapped bytes.
+    /// `guard` is the lock file that keeps other processes out of the log's directory. A new map holds a reference to it, so that
+    /// the directory stays locked while any mapped bytes are in use.
     pub(crate) fn map(&mut self, guard: Option<&Arc<dyn Send + Sync>>) -> io::Result<Option<Map>> {
         if self.map.is_none()
             && let Some(file) = &self.file
@@ -106,12 +110,12 @@ impl OpenSegment {
         self.map = self.map.take().filter(Map::is_held);
     }
 
-    /// Drops the map, even if it has readers. The segment must never be reused, because those readers are not tracked afterwards.
+    /// Drops the map, even if it has readers. Those readers are not tracked afterwards, so the segment's file must never be reused.
     pub(crate) fn release_map(&mut self) {
         self.map = None;
     }
 
-    /// Returns whether a reader holds the file or mapped bytes. The caller must hold the lock under which files are handed out.
+    /// Returns whether a reader holds the file or mapped bytes. The caller must hold the log's state lock, so that no reader is added.
     pub(crate) fn has_readers(&self) -> bool {
         let is_closed_file_in_use = self.closed_files.iter().any(|file| file.strong_count() > 0);
         let is_shared = self.file.as_ref().is_some_and(|f| Arc::strong_count(f) > 1);

@@ -1,7 +1,10 @@
-//! A sequential reader of a segment file, for recovery, verification and repair. It keeps one window of the file in memory.
+//! Reads one segment (a file of the log) sequentially, for recovery, verification and repair.
 //!
-//! A segment is a sequence of *batches*, each of which is one write with a header and a sequence number. A *repair* is an
-//! operator's action on a corrupt log. It changes no segment, but records the corrupt ranges as *holes*, which readers then skip.
+//! A segment is a sequence of *batches*. Each batch is one write of whole pages. It has a header with a sequence number, and holds
+//! *blocks* of log entries. The reader keeps one part of the file in memory, the *window*.
+//!
+//! A *repair* is an operator's action on a corrupt log. It changes no segment, but records in a separate file what is lost: either
+//! single blocks of a batch, or a range of bytes, called a *hole*. Readers skip what is recorded there.
 
 use std::cell::RefCell;
 use std::io;
@@ -26,7 +29,7 @@ fn to_usize(offset: u64) -> usize {
 pub(crate) enum Region {
     /// A valid batch. Blocks of entries that a repair has recorded as corrupt are not verified.
     Batch(Batch),
-    /// A hole that a repair has recorded. It stands for the batches `first..next`, and ends at offset `end`.
+    /// A hole that a repair has recorded. It replaces the batches with the sequence numbers `first..next`, and ends at offset `end`.
     Hole { first: u64, next: u64, end: u64 },
 }
 
@@ -42,8 +45,10 @@ impl Region {
 /// An open segment file and its current window.
 pub(crate) struct SegmentReader {
     pub(crate) file: Arc<dyn DiskFile>,
-    /// The log's id and the segment's id. They seed the checksums, so data from an earlier use of the file is invalid.
+    /// The log's id and the segment's id. They seed the checksums. The log reuses old files for new segments, and the seed makes the
+    /// data from a file's earlier use invalid.
     pub(crate) generation: Generation,
+    /// The file's length.
     bytes: u64,
     window: RefCell<Window>,
 }
@@ -51,6 +56,7 @@ pub(crate) struct SegmentReader {
 /// The part of the segment that is in memory.
 #[derive(Default)]
 struct Window {
+    /// The file offset of `bytes`.
     start: u64,
     bytes: Bytes,
     /// The first read error. While it is set, reads return no bytes.
@@ -67,7 +73,9 @@ impl SegmentReader {
         })
     }
 
-    /// Returns at least `wanted` bytes from `offset` on, or fewer at the end of the file. Returns no bytes after a read error.
+    /// Returns at least `wanted` bytes from `offset` on, or fewer at the end of the file. Moves the window if necessary.
+    ///
+    /// After a read error it returns no bytes, and [`Self::check_read`] returns the error.
     pub(crate) fn view(&self, offset: u64, wanted: u64) -> Bytes {
         let end = self.bytes.min(offset.saturating_add(wanted));
         let mut window = self.window.borrow_mut();
@@ -92,7 +100,7 @@ impl SegmentReader {
         window.bytes.slice(start..)
     }
 
-    /// Returns the first read error, if any. The caller must check it before concluding that a batch or header is absent.
+    /// Takes the first read error, if any. The caller must check it before concluding that a batch or header is absent.
     pub(crate) fn check_read(&self) -> Result<(), Error> {
         let failed = self.window.borrow_mut().failed.take();
         failed.map_or(Ok(()), |error| Err(Error::io("reading a segment")(error)))
@@ -107,6 +115,7 @@ impl SegmentReader {
                 next_sequence: next,
             }) => Ok(Region::Hole { first, next, end }),
             Some(Loss::Blocks { offsets }) => {
+                // Decodes the batch without verifying its lost blocks, which are at these offsets.
                 Batch::decode_without(&self.batch_bytes(offset), self.generation, offsets)
                     .map(Region::Batch)
             }
@@ -153,13 +162,14 @@ impl SegmentReader {
         })
     }
 
-    /// Distinguishes corruption from an interrupted last write, when batch `sequence` is missing at `offset`.
+    /// Returns whether the rest of the file proves that batch `sequence` was once durable. The caller has expected that batch at
+    /// `offset`, and has not found it. True therefore means corruption, and false means that the last write may have been interrupted.
     ///
-    /// Returns true, meaning corruption, if any header at or after `offset` is one of these:
+    /// The proof is any of these headers at or after `offset`:
     /// - A header that records that batch `sequence` was synced.
     /// - A header of an earlier batch, which the disk must have written to the wrong place.
-    /// - A header of batch `sequence` or later that names another segment, and is thus misplaced too. Headers from an earlier use
-    ///   of the file also name another segment, but have lower sequence numbers.
+    /// - A header of batch `sequence` or later that names another segment, and so was also written to the wrong place. Headers from
+    ///   an earlier use of the file name another segment too, but they have lower sequence numbers.
     pub(crate) fn proves_durable(&self, sequence: u64, offset: u64) -> bool {
         let mut pages = (offset..self.len()).step_by(usize::try_from(PAGE_BYTES).expect("4096"));
         pages.any(|at| {

@@ -1,5 +1,7 @@
-//! The synchronization primitives of the modules `handoff` and `waiting`. Concurrency tests compile those modules against a
-//! substitute for this one, which controls the scheduling of threads.
+//! The synchronization primitives that the modules `handoff` and `waiting` use.
+//!
+//! Concurrency tests compile those two modules against a substitute for this module, which controls the scheduling of threads. The
+//! thin wrappers here give both versions the same interface.
 
 pub(crate) use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The write half of a connection for messages: encodes messages into frames, and writes them to the socket.
+//! The write half of the connection that carries Raft messages to a peer. It packs messages into frames, and writes the frames.
 //!
 //! A thread that sends a message writes a small frame itself, if the socket accepts it without blocking. The connection's async
 //! task writes everything else: large frames, the remainder of a partial write, delayed messages and pings.
@@ -23,9 +23,10 @@ const COPY_BELOW_BYTES: usize = 1 << 10;
 /// Encodes and writes frames. A thread must lock the writer before it takes messages from the send queue, so they keep their order.
 pub(crate) struct FrameWriter {
     writer: Writer,
-    /// The messages to encode next. The caller fills this buffer, and then calls [`Self::put`].
+    /// The messages to encode next. The caller fills this buffer, and then calls [`Self::put`] to encode them.
     pub items: Vec<Item>,
     builder: FrameBuilder,
+    /// The encoded bytes that the socket has not accepted yet.
     unwritten: VecDeque<Bytes>,
     /// The error from a sending thread's write, which the connection's task will report.
     failure: Option<Error>,
@@ -61,8 +62,10 @@ impl FrameWriter {
         self.unwritten.is_empty() && self.failure.is_none()
     }
 
-    /// Encodes `items` for the next flush, almost always as one frame. If there are no items, it encodes a ping. A message that
-    /// is too large for any frame is skipped and passed to `on_oversized`.
+    /// Encodes the messages in `self.items`, almost always as one frame. It writes nothing: the next flush does that.
+    ///
+    /// If there are no messages, it encodes a ping, which is an empty frame. A message that is too large for any frame is skipped
+    /// and passed to `on_oversized`.
     pub fn put(&mut self, on_oversized: impl Fn(&Item)) {
         let mut items = std::mem::take(&mut self.items);
         if items.is_empty() {
@@ -73,6 +76,7 @@ impl FrameWriter {
             if self.push(&item) {
                 continue;
             }
+            // The message does not fit into the current frame, so it is tried again in an empty one.
             if !self.builder.is_empty() {
                 self.finish_frame();
             }
@@ -83,7 +87,7 @@ impl FrameWriter {
         if !self.builder.is_empty() {
             self.finish_frame();
         }
-        self.items = items;
+        self.items = items; // keeps the buffer's capacity
     }
 
     /// Adds a message to the current frame, and returns false if it does not fit.

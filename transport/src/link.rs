@@ -1,5 +1,7 @@
 //! A link holds the state for one peer under one lock: its addresses, its current connection, and its send queue.
 //!
+//! The connection carries the Raft messages of all groups, packed into *frames*. A connection's *generation* is its serial number.
+//!
 //! ```text
 //!            connect(address)                          another connect closes the older connection
 //!   down ─────────────────────▶ up, generation n ─────────────────────▶ up, generation n + 1
@@ -10,7 +12,12 @@
 //! connection therefore cannot close the queue of its successor, and the observer sees the events of both in order.
 //!
 //! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its address and
-//! asks to be dialled. A link thus learns addresses from introductions, and from the memberships of this node's groups.
+//! asks to be dialled. A link's **dial task** does whichever applies. The link knows two kinds of addresses: an **introduced** one
+//! from the peer's introduction, and the **named** ones that the memberships of this node's groups list for the peer.
+//!
+//! Two parties write to the socket. The **connection's task** can send every frame. A **sending thread**, which is any thread that
+//! queues messages, may write a small frame itself. Under a light load, messages that are not urgent may be **deferred** for a few
+//! milliseconds, so that they share a frame ([`crate::deferral`]).
 //!
 //! A link exists while an address is known or a connection is up. [`crate::links`] creates and removes links.
 
@@ -62,7 +69,7 @@ pub struct Common {
     pub metrics: Metrics,
     /// The observer. It is `None` before the start and after the shutdown, when nothing is delivered.
     pub observer: ObserverSlot,
-    /// Decides which nodes may connect.
+    /// Decides which nodes may connect. It also holds the address book (`book`), with the last known addresses of registered nodes.
     pub admission: Admission,
     /// A random id of this process. It distinguishes two processes that run on copies of one data directory.
     pub process: NonZeroU64,
@@ -99,8 +106,10 @@ pub struct Link {
     pub common: Arc<Common>,
     /// The peer's label in metrics.
     pub label: PeerLabel,
+    /// The traffic counters by group, which all links share.
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) heartbeats_per_frame: Histogram,
+    /// The number of frames received from the peer.
     pub(crate) received_frames: AtomicU64,
     state: Mutex<State>,
     /// Wakes all tasks that wait for a change of `state`.
@@ -128,8 +137,10 @@ struct Connection {
     /// The peer's data from the handshake.
     peer: Peer,
     queue: Queue,
+    /// Tracks the deferred messages, and decides when the next frame is due.
     deferral: Deferral,
     queue_bytes: Gauge,
+    /// The write half of the socket, for sending threads. The connection's task owns it.
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task when it has a frame to send, or a timer to set.
     wake_task: Arc<Notify>,
@@ -141,6 +152,7 @@ impl Connection {
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
 
+    /// Moves about one frame of due messages from the queue to `items`.
     fn take(&mut self, items: &mut Vec<Item>, config: &Config) {
         self.deferral
             .take(&mut self.queue, items, config.frame_bytes);
@@ -158,6 +170,7 @@ impl Connection {
 }
 
 impl State {
+    /// Returns the current connection if it has this generation.
     fn connection_of(&mut self, generation: u64) -> Option<&mut Connection> {
         self.connection
             .as_mut()
@@ -165,7 +178,7 @@ impl State {
     }
 }
 
-/// Whether the caller must start the *dial task*, which dials the peer or sends it introductions.
+/// The result of a change to a link's addresses: whether the caller must start the dial task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
@@ -175,7 +188,7 @@ pub enum Seek {
     Nothing,
 }
 
-/// The next step for a connection's writer.
+/// The next step for the connection's task.
 pub enum Next {
     /// Send these messages, in this order.
     Items(Vec<Item>),
@@ -198,12 +211,12 @@ impl Link {
         }
     }
 
-    /// Sets the peer's *named* addresses: those that the memberships of this node's groups list for it.
+    /// Replaces the peer's named addresses with `addresses`.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }
 
-    /// Removes the named addresses (see [`Self::name`]), because the peer has left all groups of this node.
+    /// Removes the named addresses, because the peer has left all groups of this node.
     pub fn forget(&self) {
         self.state.lock().addresses.name(Vec::new());
     }
@@ -237,7 +250,7 @@ impl Link {
         self.state.lock().addresses.is_only_introduced()
     }
 
-    /// Whether the membership of a group lists the peer. An introduction does not count, because any node can send one.
+    /// Whether the peer has a named address. An introduced address does not count, because any node can send an introduction.
     pub fn is_named(&self) -> bool {
         self.state.lock().addresses.is_named()
     }
@@ -247,7 +260,7 @@ impl Link {
         self.state.lock().addresses.next().is_none()
     }
 
-    /// Returns the peer's process id, if it is connected and its version sends one.
+    /// Returns the random id of the peer's process ([`Common::process`]), if the peer is connected and its version sends one.
     pub fn process(&self) -> Option<NonZeroU64> {
         self.state.lock().connection.as_ref()?.peer.process
     }
@@ -260,7 +273,8 @@ impl Link {
         address
     }
 
-    /// Returns the addresses for another kind of connection, such as a snapshot's. The current connection's address is first.
+    /// Returns the addresses to try for an additional connection to the peer, such as one for a snapshot. The current connection's
+    /// address is first.
     pub fn addresses(&self) -> Vec<PeerAddress> {
         let state = self.state.lock();
         let current = state.connection.iter().map(|up| &up.address);
@@ -287,14 +301,15 @@ impl Link {
     }
 
     /// Returns the number of received frames, by which the engine detects a silent peer. Returns `None` if the peer is not
-    /// connected, or if its version does not send a frame at least every 200 ms.
+    /// connected, or if its protocol version (`minor`) is too old to send a frame at least every 200 ms.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
         let pings_frequently =
             self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
         pings_frequently.then(|| self.received_frames.load(Ordering::Relaxed))
     }
 
-    /// Registers a new connection for messages, closes any older one, and returns the new generation.
+    /// Registers a new connection, closes any older one, and returns the new generation. `reached` holds the peer's address and how
+    /// this node learned it. `peer` holds the peer's data from the handshake.
     pub fn connect(&self, reached: Reached, peer: Peer) -> u64 {
         let mut state = self.state.lock();
         let address = match reached {
@@ -303,7 +318,7 @@ impl Link {
                 address
             }
             Reached::Told(address) => address,
-            Reached::Unknown(end) => state.addresses.next().cloned().unwrap_or(end),
+            Reached::Unknown(source) => state.addresses.next().cloned().unwrap_or(source),
         };
         if let Some(older) = state.connection.take() {
             self.notify_connection(&older.address, ConnectionState::Closed);
@@ -363,6 +378,7 @@ impl Link {
         self.on_failure(&mut state, address, ConnectionState::Failed, error);
     }
 
+    /// Counts and logs a failed dial or a broken connection, and reports it to the observer as `change`.
     fn on_failure(
         &self,
         state: &mut State,
@@ -416,23 +432,26 @@ impl Link {
             .set(bytes.try_into().unwrap_or(i64::MAX));
     }
 
-    /// Queues messages for the peer. Returns the dropped appends and requests to quiesce, because their leaders must resend them.
+    /// Queues messages for the peer. Returns the dropped messages that a leader must send again: appends, and requests to quiesce
+    /// (to pause the timers of an idle group).
     ///
-    /// A message is dropped if its lane is full, if the peer's version cannot decode it, or if there is no connection. Raft
-    /// resends lost messages, and a message that waited through a long outage would be stale.
+    /// A message is dropped if the queue is full for its priority class, if the peer's version cannot decode it, or if there is no
+    /// connection. Raft resends lost messages, and a message that waited through a long outage would be stale.
     pub fn push(&self, mut envelopes: Vec<Envelope>) -> Vec<Unsent> {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// Like [`Self::push`], with two optimizations for a light load, which `may_defer` enables. The messages that it selects may
-    /// be delayed ([`crate::deferral`]), and the calling thread writes a small frame to the socket itself.
+    /// Like [`Self::push`]. If `may_defer` is `Some`, two optimizations for a light load apply:
+    ///
+    /// - The messages for which `may_defer` returns true may be deferred.
+    /// - The calling thread writes a small frame to the socket itself.
     pub(crate) fn push_deferring(
         &self,
         mut envelopes: std::vec::Drain<'_, Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
         let (config, mut direct_write) = (&self.common.config, None);
-        let mut dropped = envelopes.len() as u64;
+        let mut dropped = envelopes.len() as u64; // decremented for each message that is queued
         let mut unsent = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
@@ -446,8 +465,8 @@ impl Link {
             while let Some(envelope) = envelopes.next() {
                 // Load the following messages into the CPU cache.
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
-                let is_known = codec::is_known(&envelope.message, up.peer.minor);
-                let report = Unsent::of(&envelope);
+                let peer_can_decode = codec::is_known(&envelope.message, up.peer.minor);
+                let report_if_dropped = Unsent::of(&envelope);
                 let push = || {
                     if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
                         up.deferral.push_deferred(
@@ -461,18 +480,20 @@ impl Link {
                             .push_urgent(envelope.into(), &mut up.queue, config)
                     }
                 };
-                if is_known && push().is_ok() {
+                if peer_can_decode && push().is_ok() {
                     dropped -= 1;
                 } else {
-                    unsent.extend(report);
+                    unsent.extend(report_if_dropped);
                 }
             }
+            // For a direct write, the messages are taken under the link's lock. They are written below, after its release.
             direct_write = may_defer
                 .and_then(|_| up.try_lock_writer())
                 .map(|mut frame_writer| {
                     up.take(&mut frame_writer.items, config);
                     (frame_writer, Arc::clone(&up.wake_task))
                 });
+            // The connection's task must send the messages that are still due, or set a timer for newly deferred ones.
             if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
                 up.wake_task.notify_one();
             }
@@ -547,7 +568,7 @@ impl Link {
     }
 
     /// Counts and logs a message that is dropped because it is too large for any frame. Sending it would make the receiver close
-    /// the connection of all groups, and the same message would then be sent on the next connection.
+    /// the connection, which all groups share. The same message would then be sent again, and close the next connection too.
     pub fn on_oversized(&self, item: &Item) {
         let oversized = &self.common.metrics.oversized;
         oversized.get_or_create(&self.label).inc();

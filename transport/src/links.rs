@@ -1,10 +1,12 @@
 //! The links to all peers of a node, and the tasks that connect them. A *link* holds one peer's addresses, queue and connection.
 //!
-//! Each link has one *dial task*. For a peer with a higher id, the task dials the peer. For a peer with a lower id, it sends an
-//! *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
+//! Of two nodes, only the one with the lower id dials. Each link has one *dial task*. If the peer has the higher id, the task dials
+//! the peer. Otherwise it sends an *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
 //!
-//! The task runs while there is an address to try. A *named* address comes from the membership of one of this node's groups. An
-//! *introduced* address comes from an introduction, and is dropped after one failure.
+//! The task runs while there is an address to try. A *named* address is one that the membership of one of this node's groups lists.
+//! An *introduced* address comes from an introduction, and is dropped after one failure.
+//!
+//! The *observer* is the engine's callback for received messages and for connection events.
 //!
 //! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
 //! have to learn that it was removed.
@@ -33,13 +35,17 @@ use crate::{connection, discovery};
 /// The links to all known peers, and the transport's background tasks.
 pub struct Links {
     common: Arc<Common>,
+    /// The traffic counters by group. All links share these counters and the histogram below.
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) heartbeats_per_frame: Histogram,
-    /// The lock is held while a link gets an address or a connection, so that the link is not removed meanwhile.
+    /// The links by peer id. The lock is held while a link gets an address or a connection, so that the link is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
-    /// Dial tasks wait until this is set. Otherwise: 1. a restarting node registers its peers while it loads its groups; 2. a
-    /// connection comes up before there is an observer; 3. the node counts that peer as down while the connection lasts.
+    /// Dial tasks wait until [`Self::start`] sets this. Otherwise:
+    ///
+    /// 1. A restarting node registers its peers while it loads its groups.
+    /// 2. A connection comes up before the observer is set.
+    /// 3. The engine misses that event, and regards the peer as down for as long as the connection lasts.
     started: SetOnce<()>,
     /// The background tasks. This is `None` after the shutdown, when no task is started.
     tasks: Mutex<Option<JoinSet<()>>>,
@@ -51,7 +57,7 @@ impl Links {
         Arc::new(Self {
             common,
             traffic: Arc::default(),
-            heartbeats_per_frame: Histogram::new(exponential_buckets(1.0, 4.0, 7)),
+            heartbeats_per_frame: Histogram::new(exponential_buckets(1.0, 4.0, 7)), // 1, 4, 16, …, 4096
             known: Mutex::default(),
             runtime,
             started: SetOnce::new(),
@@ -59,7 +65,7 @@ impl Links {
         })
     }
 
-    /// Lets the dial tasks begin. The caller must have set the observer, which is the engine's callback for messages and events.
+    /// Lets the dial tasks begin. The caller must have set the observer.
     pub fn start(&self) {
         self.started.set(()).ok(); // a repeated call has no effect
     }
@@ -77,7 +83,7 @@ impl Links {
         self.known.lock().get(&node).cloned()
     }
 
-    /// Queues messages for their peers; returns the appends that were dropped.
+    /// Queues messages for their peers. Returns the dropped messages that a leader must send again, such as appends.
     pub fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent> {
         self.send_deferring(envelopes, None)
     }
@@ -102,7 +108,7 @@ impl Links {
         unsent
     }
 
-    /// Sets a peer's named addresses, and starts its dial task if necessary.
+    /// Replaces the named addresses of the peer `node` with `addresses`, and starts its dial task if necessary.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
             self.change(self.known.lock(), node, |link| link.name(addresses));
@@ -133,7 +139,8 @@ impl Links {
         Ok(())
     }
 
-    /// Applies `change` to the addresses of a peer's link. Starts the dial task if `change` returns `Seek::Begin`.
+    /// Applies `change` to the link of `node`, and creates that link if necessary. `change` updates the link's addresses, and
+    /// returns `Seek::Begin` if the dial task must be started.
     fn change(
         self: &Arc<Self>,
         mut links: MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>>,
@@ -168,13 +175,14 @@ impl Links {
         self.remove_idle(link.node);
     }
 
-    /// Searches for the cluster's registered nodes, and announces this node's address to them. `seeds` are extra addresses to try.
+    /// Searches for the current addresses of the cluster's other nodes after a start, and announces this node's address to them.
+    /// `seeds` are extra addresses to try.
     pub(crate) async fn find_peers(self: Arc<Self>, seeds: Vec<PeerAddress>) {
         self.started.wait().await;
         discovery::find_peers(Arc::clone(&self.common), seeds).await;
     }
 
-    /// Returns the client address of each connected peer that has sent one.
+    /// Returns the address at which each connected peer serves clients, if the peer has announced one.
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.known.lock();
         let advertised = links
@@ -185,7 +193,8 @@ impl Links {
             .collect()
     }
 
-    /// Returns the number of frames received from each connected peer that pings frequently. A rising number shows a live peer.
+    /// Returns the number of frames received from each connected peer. A rising number shows that the peer is alive. Peers of older
+    /// versions are omitted, because they ping too rarely for that check.
     pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
         let links = self.known.lock();
         let liveness_counters = links
@@ -203,7 +212,8 @@ impl Links {
             .collect()
     }
 
-    /// Serves an incoming connection for messages until it ends. `reached` holds the peer's address and the source of that address.
+    /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned
+    /// it. `connection` holds the stream, and the peer's data from the handshake.
     ///
     /// # Errors
     /// The peer is unknown, and the limit for connected peers without a known address is reached.
@@ -222,6 +232,7 @@ impl Links {
                 ));
             }
             let link = self.get_or_create(&mut links, node);
+            // The generation is a number that distinguishes this connection from the link's earlier and later ones.
             let generation = link.connect(reached, connection.1.clone());
             (link, generation)
         };
@@ -230,7 +241,8 @@ impl Links {
         Ok(())
     }
 
-    /// Removes an idle link and its metrics, so that an attacker cannot fill the memory by inventing node ids.
+    /// Removes a link and its metrics if it has no address, no connection and no dial task. An attacker could otherwise fill the
+    /// memory by inventing node ids.
     fn remove_idle(&self, node: NodeId) {
         let mut links = self.known.lock();
         if links.get(&node).is_some_and(|link| link.is_idle()) {
@@ -249,7 +261,7 @@ impl Links {
     }
 }
 
-/// Keeps a connection to a peer with a higher id, and reconnects with exponential backoff.
+/// Keeps a connection to a peer with a higher id, and reconnects with exponential backoff. Returns when no address is left to try.
 async fn dial_forever(link: &Link) {
     let common = &link.common;
     let mut backoff = common.config.backoff();
@@ -258,7 +270,8 @@ async fn dial_forever(link: &Link) {
             Ok(connection) => {
                 backoff.reset();
                 let peer = connection.1.clone();
-                // If the address book prefers another address, the link reports that one (`Told`) instead of the dialled one.
+                // The address book holds the addresses that registered nodes have last announced, and a dial tries those before
+                // `address`. If the book has a different address, the link therefore uses that one (`Told`) for this connection.
                 let preferred_address = common
                     .admission
                     .book

@@ -17,13 +17,13 @@ pub struct PeerLabel {
 /// The metrics of one transport.
 #[derive(Debug, Default, Clone)]
 pub struct Metrics {
-    /// 1 while connected.
+    /// 1 while the peer is connected, and 0 otherwise.
     pub connected: Family<PeerLabel, Gauge>,
     /// Bytes of queued messages.
     pub queue_bytes: Family<PeerLabel, Gauge>,
-    /// Messages dropped at a full queue or without a connection.
+    /// Messages dropped because the queue was full, the peer was not connected, or the peer's version cannot decode them.
     pub dropped: Family<PeerLabel, Counter>,
-    /// Messages dropped because no frame can carry them.
+    /// Messages dropped because they exceed the maximum size of a frame, the unit in which messages are written to a connection.
     pub oversized: Family<PeerLabel, Counter>,
     /// Frames sent.
     pub frames_sent: Family<PeerLabel, Counter>,
@@ -35,7 +35,7 @@ pub struct Metrics {
     pub failures: Family<PeerLabel, Counter>,
     /// Refused incoming handshakes, from any source.
     pub refused: Counter,
-    /// Handshakes that were refused because they came from a second process of a connected node.
+    /// Handshakes that were refused because another process with the same node id is already connected.
     pub duplicates: Counter,
     /// The metrics of snapshot transfers.
     pub snapshots: SnapshotMetrics,
@@ -83,7 +83,8 @@ impl SnapshotMetrics {
 }
 
 impl Metrics {
-    /// Removes a peer's message metrics, so that an attacker cannot fill the memory by inventing node ids.
+    /// Removes a peer's metrics, except those of snapshot transfers. An attacker could otherwise fill the memory by inventing
+    /// node ids.
     pub(crate) fn forget(&self, node: NodeId) {
         let label = label(node);
         for gauges in [&self.connected, &self.queue_bytes] {

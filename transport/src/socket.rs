@@ -1,7 +1,7 @@
 //! Listening and connecting on TCP addresses and Unix sockets.
 //!
-//! The address of a Unix socket has the host `unix:PATH`. Its connections are wrapped in `TcpStream`, which works because reads
-//! and writes use the same system calls. Their remote end counts as the loopback address.
+//! A Unix socket is represented as an address whose host is `unix:PATH`. Its connections are wrapped in `TcpStream`, which works
+//! because both kinds of socket are read and written with the same system calls. Their remote address is reported as 127.0.0.1.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -16,11 +16,12 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 const UNIX_PREFIX: &str = "unix:";
 /// The placeholder address for both ends of a Unix socket.
 const UNIX_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+/// The length of the kernel's queue of connections that are not accepted yet.
 const BACKLOG: u32 = 1024;
 
 /// Returns the address in a `unix` or `unixs` URL, and whether it uses TLS. All text after the scheme is the path.
 ///
-/// A Unix socket has no port. The address gets port 1, because port 0 means "no address" in the handshake.
+/// A Unix socket has no port. The address gets port 1, because port 0 means "no address" in the handshake between peers.
 pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
     let (scheme, path) = url.trim().split_once(':')?;
     let path = path.strip_prefix("//").unwrap_or(path);
@@ -88,6 +89,7 @@ impl Bound {
             return UnixListener::bind(path).map(Self::Unix);
         }
         let listener = match is_wildcard(host).then(|| dual_stack(port)) {
+            // The host is not a wildcard.
             None => TcpListener::bind((host, port)).await,
             // Any error except a busy port is taken to mean that the machine has no IPv6.
             Some(Err(error)) if error.kind() != ErrorKind::AddrInUse => {
@@ -110,7 +112,7 @@ impl Bound {
         match self {
             Self::Tcp(listener) => {
                 let (stream, mut from) = listener.accept().await?;
-                from.set_ip(from.ip().to_canonical());
+                from.set_ip(from.ip().to_canonical()); // a dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`
                 Ok((stream, from))
             }
             Self::Unix(listener) => Ok((as_tcp(listener.accept().await?.0)?, UNIX_END)),
@@ -118,6 +120,7 @@ impl Bound {
     }
 }
 
+/// Listens on all IPv4 and IPv6 addresses with one socket.
 fn dual_stack(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(false)?;
@@ -126,6 +129,7 @@ fn dual_stack(port: u16) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
+/// Wraps the descriptor of a Unix socket in a `TcpStream`.
 fn as_tcp(stream: UnixStream) -> io::Result<TcpStream> {
     TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())
 }

@@ -1,16 +1,17 @@
-//! What the applier remembers about one group. When a group moves to another shard, this state moves to that shard's applier.
+//! The progress of one group in applying its committed entries to the state machine.
 //!
-//! Its methods are beside the applier, in the parent module.
+//! A node runs its groups on several event loops, called shards. Each shard has an *applier*, which calls the state machine and keeps
+//! one [`ApplyState`] for each group. This state moves with its group to another shard. Its methods are in the parent module.
 
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, Term};
 
-/// The apply state of one group: its last applied entry and its waiting proposals.
+/// The apply state of one group. `P` is the handle through which a proposal's caller gets the result.
 #[derive(Debug)]
 pub struct ApplyState<P> {
     /// The last entry that the state machine has applied since the node started.
     pub(super) applied: (Index, Term),
-    /// The waiting proposals in index order, each with the index and term of its entry.
+    /// The proposals that wait for their entries to be applied, in index order. Each has the index and term of its entry.
     pub(super) waiting: SmallQueue<(Index, Term, P)>,
 }
 

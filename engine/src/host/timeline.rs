@@ -1,7 +1,8 @@
 //! Breaks the latency of a proposal down into stages.
 //!
-//! A shard is the event loop that runs a group, and one iteration of that loop is a *turn*. The shard reads no clock. Its host
-//! therefore inspects the inputs and effects of each turn, and records the end of each stage in the proposal's [`Timeline`].
+//! A *shard* is an event loop that runs many groups, and one iteration of that loop is a *turn*. A turn takes inputs and returns
+//! effects, such as a batch of log writes. The shard reads no clock. The host, which is the code that drives the shards, therefore
+//! inspects the inputs and effects of each turn, and records the end of each stage in the proposal's [`Timeline`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::types::{GroupId, Index};
 pub enum Stage {
     /// The caller's own checks and quotas.
     Admission,
-    /// Waiting in the mailbox of the group's shard.
+    /// Waiting in the input queue of the group's shard.
     Queue,
     /// Waiting for an index in the leader's log, which includes forwarding or an election.
     Leader,
@@ -28,16 +29,17 @@ pub enum Stage {
     Log,
     /// The additional wait for replication to a majority after the local sync.
     Peers,
-    /// The shard's loop iteration that commits the entry.
+    /// The turn that commits the entry.
     Commit,
     /// Waiting for the state machine, which may be busy with other entries.
     Apply,
-    /// The call of the state machine.
+    /// The call in which the state machine applies the entry.
     Store,
     /// Delivering the response to the caller.
     Answer,
 }
 
+/// Each stage with its name, in the order of [`Stage`].
 const STAGES: [(Stage, &str); 9] = [
     (Stage::Admission, "admission"),
     (Stage::Queue, "queue"),
@@ -83,9 +85,10 @@ impl Timeline {
     /// Returns the name and duration of each stage. The durations add up to the time from the request's beginning to `end`.
     ///
     /// The time after the last recorded stage goes to the stage that follows it, so an abandoned request shows what it waited for.
+    /// The time of an earlier stage without a record goes to the next recorded stage. Stages that took no time are omitted.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
-        // Walk backwards: each recorded end is also the start of the next stage.
+        // The loop walks backwards. The recorded end of a stage is also the start of the next stage, and so gives its duration.
         let (mut next_stage_name, mut next_stage_end) = (STAGES[0].1, end - self.begin);
         for &(stage, stage_name) in STAGES.iter().rev() {
             let nanos = self.ends[stage as usize].load(Relaxed);
@@ -105,12 +108,12 @@ impl Timeline {
     }
 }
 
-/// The timelines of the proposals in one shard.
+/// The timelines of the proposals that are in progress in one shard.
 #[derive(Default)]
 pub(super) struct Timelines {
-    /// The sequence number of the shard's newest write batch.
+    /// The sequence number ("ticket") of the shard's newest batch of log writes.
     ticket: u64,
-    /// The proposals that wait for the local log's sync, each with the sequence number of its write batch.
+    /// The proposals that wait for the local log's sync, each with the ticket of the batch that writes its entry.
     unsynced: VecDeque<(u64, Arc<Timeline>)>,
     /// The proposals of each group that wait to be committed, each with its log index.
     uncommitted: FxHashMap<GroupId, VecDeque<(Index, Arc<Timeline>)>>,
@@ -133,7 +136,7 @@ impl Timelines {
         }
     }
 
-    /// Records the stages that ended in a turn. `begin` is the start of that turn.
+    /// Records the stages that ended in the turn that has returned `effects`. `begin` is the start of that turn.
     pub fn on_effects<O, R>(&mut self, effects: &TurnEffects<Client<O>, R>, begin: Instant) {
         self.ticket = effects
             .write
@@ -162,7 +165,7 @@ impl Timelines {
         }
     }
 
-    /// Drops the timelines of proposals that ended without being committed. No caller holds a reference to them any more.
+    /// Drops the timelines of proposals that ended without being committed. Such a timeline has no reference outside this struct.
     pub fn prune(&mut self) {
         self.uncommitted.retain(|_, waiting| {
             waiting.retain(|(_, timeline)| Arc::strong_count(timeline) > 1);

@@ -1,7 +1,9 @@
-//! Configuration changes, and the memberships that result from them (Raft §6, thesis ch. 4).
+//! Configuration changes, and the memberships that result from them (Raft §6, and chapter 4 of Ongaro's thesis).
 //!
-//! A change is a log entry. Here it takes effect when it is **applied**. In the paper, it takes effect when it is appended.
-//! A leader appends the next change only after applying the previous one. Three rules make this safe:
+//! A [`Membership`] is a configuration together with further data on each member, such as its address.
+//!
+//! A change is a log entry. It takes effect when it is **applied**, as in etcd. In the Raft paper, it takes effect when it is
+//! appended. A leader appends the next change only after applying the previous one. Three rules make this safe:
 //!
 //! 1. The quorums of consecutive configurations overlap. A simple change adds or removes at most one voter (thesis §4.1). Any other
 //!    change passes through a joint configuration, which needs both majorities (Raft §6).
@@ -63,7 +65,7 @@ impl Change {
 /// The way in which a change moves from one configuration to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transition {
-    /// A simple change if it concerns one member or has only updates. Otherwise the same as [`Transition::Implicit`].
+    /// A simple change if `changes` has one item, or only [`Change::Update`]s. Otherwise the same as [`Transition::Implicit`].
     #[default]
     Auto,
     /// A joint configuration, which the leader leaves automatically.
@@ -79,15 +81,15 @@ pub struct ConfChange {
     pub transition: Transition,
     /// The changes to members, applied in order.
     pub changes: Vec<Change>,
-    /// The [`Membership::index`] that the change requires, if any. The change is refused under another configuration.
+    /// If set, the change is refused unless the current membership comes from the entry at this index ([`Membership::index`]).
     pub expected: Option<Index>,
     /// The addresses of new and moved members.
     pub addresses: BTreeMap<NodeId, PeerAddress>,
     /// The members' incarnations to record. An incarnation is the random id of a node's data directory, so it reveals a lost disk.
     /// A recorded incarnation changes only if its member leaves and joins again.
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The newest command format (version of the state machine's commands) that each member supports. Only members whose value
-    /// has changed are listed.
+    /// The newest version of the state machine's commands (the "command format") that each member supports. Only members whose
+    /// value has changed are listed.
     pub formats: BTreeMap<NodeId, u32>,
 }
 
@@ -123,7 +125,7 @@ impl ConfChange {
         }
     }
 
-    /// Whether the change needs no joint configuration: it concerns one member, or has only updates.
+    /// Whether the change needs no joint configuration. See [`Transition::Auto`].
     fn is_simple(&self) -> bool {
         let is_update = |change: &Change| matches!(change, Change::Update(_));
         self.transition == Transition::Auto
@@ -149,7 +151,7 @@ impl ConfChange {
             Transition::Implicit => 1,
             Transition::Explicit => 2,
         });
-        // `u64::MAX` stands for `None`. No entry can have that index, because blocks reject it.
+        // `u64::MAX` stands for `None`. No entry can have that index, because the log's entry format rejects it.
         out.put_u64_le(self.expected.map_or(u64::MAX, |index| index.0));
         out.put_u16_le(u16::try_from(self.changes.len()).expect("bounded by the members"));
         for change in &self.changes {
@@ -202,6 +204,7 @@ impl ConfChange {
             ENCODING_VERSION_WITH_FORMATS => take_formats(bytes)?,
             _ => return Err(MembershipError::Malformed),
         };
+        // The limit allows one change to remove all members and to add as many new ones.
         if !bytes.is_empty() || changes.len() > 2 * MAX_MEMBERS {
             return Err(MembershipError::Malformed);
         }
@@ -253,6 +256,7 @@ impl Membership {
         next.index = index;
         self.update_incarnations(change, &mut next);
         // The group may use only a command format that all members with data support. Witnesses apply no commands.
+        // `outgoing` holds the voters of the old half of a joint configuration.
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
         let has_data = |member: &Member| member.role != MemberRole::Witness;
         let data_members = next.members.iter().chain(outgoing);
@@ -263,13 +267,16 @@ impl Membership {
         Ok(next)
     }
 
-    /// Sets the incarnations of `next`. A member keeps its recorded incarnation while it is in the old or the new half of a joint
-    /// configuration. A voter of the old half still votes, so it must keep the data directory that holds its earlier votes.
+    /// Sets the incarnations of `next`, the membership that results from applying `change` to `self`.
+    ///
+    /// A member keeps its recorded incarnation while it is in the old or the new half of a joint configuration. A voter of the old
+    /// half still votes, so it must keep the data directory that holds its earlier votes.
     fn update_incarnations(&self, change: &ConfChange, next: &mut Self) {
         let is_outgoing_voter = |id: &NodeId| {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
             outgoing.is_some_and(|half| half.contains_key(id))
         };
+        // A member that one change removes and adds again counts as new, so its earlier incarnation is dropped.
         let is_new = |id: &NodeId| {
             let has_left = change.changes.contains(&Change::Remove(*id));
             (has_left || !self.members.contains_key(id)) && !is_outgoing_voter(id)
@@ -280,6 +287,7 @@ impl Membership {
             .filter(|(id, _)| stays(id) && !is_new(id))
             .map(|(&id, &incarnation)| (id, incarnation))
             .collect();
+        // The change adds missing incarnations, and replaces none.
         for (&id, &incarnation) in change.incarnations.iter().filter(|(id, _)| stays(id)) {
             incarnations.entry(id).or_insert(incarnation);
         }
@@ -384,6 +392,7 @@ impl Membership {
         let address = change.addresses.get(&id);
         match self.members.get_mut(&id) {
             None => {
+                // The change gives no address for the new member, so the member gets an empty one.
                 let empty_address = PeerAddress {
                     host: String::new(),
                     port: 0,

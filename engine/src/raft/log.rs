@@ -1,19 +1,21 @@
 //! A replica's in-memory view of its log (Raft §5.3): the terms of all entries, the commit index, and a cache of recent entries.
 //!
 //! ```text
-//!   compacted │ stored ………… │ in flight ……… │ staged
-//!             first     durable        sealed    last
+//!   compacted │ durable …………… │ sealed, not durable yet │ staged ……… │
+//!              first    durable                                  last
 //! ```
 //!
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
-//! encoded once for both the disk and the peers. Entries that have left the cache are read through a [`Source`].
+//! encoded once for both the disk and the peers. Entries that have left the cache are read from storage, through a [`Source`].
+//!
+//! This type writes nothing itself. It collects its changes, and the caller takes them for the **next write** to storage.
 //!
 //! A restart reads only the terms of the stored entries, so any of them may be a configuration change. These entries are
 //! **unscanned** until [`RaftLog::scan_for_conf_changes`] has read them, or they are applied.
 //!
 //! # Invariants
 //!
-//! - `applied <= applying <= commit <= last`.
+//! - `applied <= applying <= commit <= last`, where `applying` is the last index that was queued for the state machine.
 //! - Terms never decrease along the log.
 //! - The cache has no gaps, ends at the last sealed entry, and holds all sealed entries that are not durable yet.
 
@@ -45,8 +47,8 @@ pub enum ApplyRule {
     /// 3. After a crash, the state is ahead of the log.
     #[default]
     Durable,
-    /// The entry may be returned in the same [`super::effects::Effects`] as the write that stores it. The caller must complete that
-    /// write before it applies the entry.
+    /// The entry need not be durable yet. It may be returned for applying in the same [`super::effects::Effects`] as the write that
+    /// stores it. The caller must complete that write before it applies the entry.
     WithWrite,
 }
 
@@ -79,26 +81,29 @@ pub struct RaftLog {
     /// The entries that are not sealed into a block yet.
     staged: SmallVec<[(EntryKind, Bytes); 1]>,
     staged_bytes: usize,
-    /// The sealed blocks for the next write. The next three fields are the truncation, compaction and snapshot for that write.
+    /// The sealed blocks for the next write.
     unwritten: Vec<Block>,
+    /// For the next write: the first index to delete, after a conflict with the leader's log.
     truncate_from: Option<Index>,
+    /// For the next write: the last index to compact.
     compact_to: Option<Index>,
+    /// For the next write: the index and term of an installed snapshot, which replaces all stored entries.
     restart_after: Option<(Index, Term)>,
     /// The index of an installed snapshot that the state machine has not restored yet.
     snapshot: Option<Index>,
-    /// Whether the state machine's state is lost. Nothing can be applied until a snapshot replaces it.
+    /// Whether the state machine has lost its data. Nothing can be applied until a snapshot replaces that data.
     state_missing: bool,
-    /// Whether the state machine cannot apply the next entry. Applying resumes after an upgrade, or with a new state.
+    /// Whether the state machine cannot apply the next entry. Applying resumes after a software upgrade, or with a snapshot.
     is_halted: bool,
     /// The last entry that is known to be unreadable, or zero. Only its bytes are lost. Its index and term are still known, so the
     /// replica's votes and acknowledgements stay valid.
     unreadable: Index,
     apply_rule: ApplyRule,
-    /// The last index and the size of each batch that is queued for the state machine.
+    /// The last index and the size in bytes of each batch of entries that is queued for the state machine.
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in unscanned entries.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The range `start < index <= end` of the unscanned entries.
+    /// The unscanned entries: those with `unscanned.0 < index <= unscanned.1`.
     unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
@@ -108,7 +113,8 @@ impl RaftLog {
     /// Creates the log from its stored state.
     ///
     /// `applied` is the state machine's applied index. Only committed entries are applied, so it may raise the stored commit index.
-    /// If it precedes the start of the log, the state is lost and a peer must send a snapshot.
+    /// If it precedes the start of the log, the state machine has lost data that the log cannot rebuild. A peer must then send a
+    /// snapshot.
     pub fn restore(
         stored: &StoredGroup,
         applied: Index,
@@ -279,6 +285,7 @@ impl RaftLog {
     }
 
     /// Whether an append disagrees with this log about the term of a committed entry. The sender's log has then diverged.
+    /// `prev` is the index and term of the entry before `blocks`.
     pub(super) fn is_contradicted(&self, prev: (Index, Term), blocks: &[Block]) -> bool {
         let differs = |(index, term): (Index, Term)| {
             index <= self.commit && self.term(index).is_some_and(|own| own != term)
@@ -302,7 +309,7 @@ impl RaftLog {
         None
     }
 
-    /// Deletes the entries from `from` on. The caller must also shorten the pending writes that cover them.
+    /// Deletes the entries from `from` on. The caller must also lower the last index that it has recorded for each write in progress.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
@@ -361,7 +368,7 @@ impl RaftLog {
     /// Whether a committed configuration change may not have taken effect yet. Any unscanned entry may be such a change.
     ///
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
-    /// state was lost.
+    /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
@@ -391,7 +398,7 @@ impl RaftLog {
             let scanned = self.applied.max(self.compacted.0).max(self.unscanned.0);
             let blocks = self.blocks(scanned.next(), end, SCAN_READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
-                break; // a read is in progress, and the driver calls again when it completes
+                break; // a read is in progress, and the caller calls again when it completes
             };
             for (index, change) in blocks.iter().flat_map(changes_in) {
                 let at = self
@@ -424,7 +431,8 @@ impl RaftLog {
             .map_or(Index::ZERO, |(index, _)| *index)
     }
 
-    /// Discards the whole log, and continues after a snapshot (Raft §7). The log must not hold the snapshot's last entry.
+    /// Discards the whole log, and continues after a snapshot whose last entry has this index and term (Raft §7). The log must not
+    /// hold that entry. The durable index is zero until the next write has replaced the stored log.
     pub fn restart_after(&mut self, index: Index, term: Term) {
         assert!(index > self.commit, "a snapshot below the commit index");
         self.compacted = (index, term);
@@ -501,7 +509,7 @@ impl RaftLog {
     }
 
     /// Returns entries from `first` up to at most `last`, from the cache or else from `source`.
-    /// The limits and the meaning of an empty result are those of [`Source::blocks`].
+    /// The result is limited by `max_bytes`, and is empty while a read from storage is in progress. See [`Source::blocks`].
     pub fn blocks(
         &mut self,
         first: Index,
@@ -517,7 +525,7 @@ impl RaftLog {
         Ok(self.cache.read(first, last, max_bytes))
     }
 
-    /// Returns the number of truncations and snapshot installations. Entries that were read before it last changed may be stale.
+    /// Returns the number of truncations and snapshot installations. If it has changed during a read, the entries may be stale.
     pub fn rewrites(&self) -> u64 {
         self.rewrites
     }
@@ -528,8 +536,8 @@ impl RaftLog {
         while self.cache.bytes() > self.cache_limit && self.cache.drop_first(done) {}
     }
 
-    /// Drops the cached entries up to `acknowledged` that are durable and queued for applying.
-    /// Returns the bytes still cached.
+    /// Drops the cached entries that are durable, are queued for applying, and have an index of at most `acknowledged`. A leader
+    /// thus keeps the entries that its peers still need. Returns the bytes still cached.
     ///
     /// An idle group would otherwise keep its last entries in memory forever. Later reads use the storage layer's shared cache.
     pub fn release(&mut self, acknowledged: Index) -> usize {
@@ -565,7 +573,7 @@ fn changes_in(block: &Block) -> Vec<(Index, ConfChange)> {
     let changes = block
         .entries()
         .filter(|entry| entry.kind == EntryKind::ConfChange);
-    // A change that fails to decode has no effect, but still counts as pending.
+    // A change that fails to decode has no effect when it is applied. The default value stands in for it, so it counts as pending.
     let changes = changes.map(|entry| {
         (
             entry.index,

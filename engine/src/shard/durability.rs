@@ -1,11 +1,13 @@
 //! Tells a replica that its log write is durable.
 //!
 //! A shard (an event loop over many replicas) combines their writes into a **batch**, whose sequence number is its **ticket**.
-//! When the batch is durable, the shard sends the responses that have waited for it. Each replica is informed in one of two ways:
+//! When the batch is durable, the shard sends the responses that have waited for it. Each replica must then report the write to its
+//! Raft state machine (the **core**). The replica learns of the durable batch in one of two ways:
 //!
-//! - Usually it **polls** at its next input, by comparing its ticket with the newest durable one. This saves a separate visit to
-//!   the replica. A replica with a pending write receives ticks, so there is always a next input.
-//! - If [work depends on the write](crate::raft::Group::awaits_disk), it **subscribes** to the batch, and is notified at once.
+//! - Usually it **polls**: at its next input, it compares the ticket of its write with the newest durable ticket. The shard then need
+//!   not access the replica only for this report. A replica with a pending write receives ticks, so there is always a next input.
+//! - If a commit, an apply or a message [waits for the write](crate::raft::Group::awaits_disk), the replica **subscribes** to the
+//!   batch. It adds its write to the batch's `writes`, and the shard notifies it as soon as the batch is durable.
 
 use std::collections::VecDeque;
 
@@ -17,6 +19,7 @@ use crate::raft::effects::Input;
 /// A write for whose completion the replica polls.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PolledWrite {
+    /// The ticket of the batch that contains the write.
     ticket: u64,
     /// The number by which the Raft core identifies the write.
     number: u64,
@@ -24,6 +27,7 @@ pub(super) struct PolledWrite {
 
 impl<P, R> Replica<P, R> {
     /// Reports the polled write to the Raft core if it is durable. Called before the replica handles its inputs.
+    /// `turn` is the state that the shard shares with all its replicas.
     pub(super) fn poll_write(&mut self, turn: &Turn<P, R>) {
         if let Some(write) = self
             .polled_write
@@ -33,8 +37,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Records that the new batch contains the replica's write `number`. The replica polls if the write has entries and no other
-    /// write is being polled. Otherwise it subscribes to the batch.
+    /// Records that `batch` contains the replica's write `number`. The replica polls if the write has entries and no other write is
+    /// being polled. Otherwise it subscribes to the batch.
     pub(super) fn track_write(
         &mut self,
         number: u64,
@@ -51,14 +55,14 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Switches from polling to a subscription if work now depends on the write. Called after the replica has handled its inputs.
+    /// Switches from polling to a subscription if something now waits for the write. Called after the replica has handled its inputs.
     /// `in_flight` holds the batches that were submitted to the log, and `newest` is the batch that is still being filled.
     pub(super) fn subscribe_to_write_if_needed(
         &mut self,
         in_flight: &mut VecDeque<BatchInFlight>,
         newest: &mut BatchInFlight,
     ) {
-        // `transitions` is set during a membership change, a repair of the replica, or a move to another shard.
+        // A replica also subscribes during a membership change, a repair, or a move to another shard. `transitions` is set then.
         if let Some(write) = self
             .polled_write
             .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())

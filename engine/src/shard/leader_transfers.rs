@@ -1,12 +1,20 @@
 //! Schedules the leadership transfers that balance leaders across nodes.
 //!
-//! Each group has a [preferred leader](crate::raft::extensions::placement). A node **requests** the leadership of the groups that
-//! prefer it. A node that leads too many groups **offers** some of these leaderships to other voters.
+//! A node runs its groups on several event loops, called shards. They share one [`LeaderBalance`], which counts the groups that the
+//! node leads. It also computes the node's **limit**, the number of groups that the node should lead at most.
 //!
-//! A node runs its groups on several event loops, called shards. They share one [`LeaderBalance`], which counts the groups that the node
-//! leads. It also computes the node's **limit**, the number of groups that the node should lead at most.
+//! Leaderships move in two ways:
 //!
-//! The setting `lead_again_ticks` is the delay before a request, and 0 disables balancing.
+//! - Each group has a [preferred leader](crate::raft::extensions::placement). If that node does not lead, it sends the leader a
+//!   **request** for the leadership. The first request waits for `lead_again_ticks`, and each further one waits twice as long.
+//! - A node above its limit sends other voters **offers** of some leaderships. A voter accepts an offer by sending a request.
+//!
+//! Requests and offers use the same message, `WantLeadership`. It is an offer if the leader sends it, and a request otherwise.
+//! Setting `lead_again_ticks` to 0 disables both.
+//!
+//! A leadership can also arrive **unrequested**, because an operator has moved it, or because the former leader is shutting down or
+//! has a failing disk. The new leader does not offer such a leadership, which could undo the transfer. This restriction ends when the
+//! former leader sends this node a request, or can no longer lead the group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,24 +48,25 @@ struct ScheduledRequest {
 #[derive(Debug, Default)]
 pub(super) struct LeadershipRequests {
     scheduled: BTreeSet<ScheduledRequest>,
-    /// Whether requests are suspended, because the node is unhealthy or is transferring its leaderships away.
+    /// Whether requests are suspended, because the node is unhealthy or is transferring all its leaderships away.
     pub is_suspended: bool,
 }
 
 impl<P, R> Replica<P, R> {
-    /// Schedules a leadership request if this replica is the preferred leader but does not lead. Resets the backoff once it leads.
+    /// Schedules a first leadership request if this replica is the preferred leader but does not lead. Cancels the scheduled request
+    /// if it is no longer needed, which also resets the backoff. `turn` is the state that the shard shares with all its replicas.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
-        // A request that is already scheduled keeps its delay. If this node should no longer ask for the leadership, the call only
-        // cancels that request.
+        // A request that is scheduled and still needed keeps its delay. If no request is needed, the call below only cancels.
         let is_scheduled = self.leadership_request_tick != 0;
         if !is_scheduled || !self.raft.should_request_leadership() {
-            self.schedule_leadership_request(turn, 0);
+            self.schedule_leadership_request(turn, /* attempts */ 0);
         }
     }
 
     /// Updates this replica's entry in the node's [`LeaderBalance`], after a change of leader or membership.
     pub(super) fn update_leader_balance(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
+        // Only the voters that can lead count. A witness votes, but has no data.
         let voters = configuration
             .voters
             .difference(&configuration.witnesses)
@@ -70,29 +79,30 @@ impl<P, R> Replica<P, R> {
         });
         let mut leader_balance = turn.leader_balance.lock();
         leader_balance.set(self.group, leadable);
-        // A leadership that an operator has moved here is not offered to other nodes, and neither is any other unrequested one.
-        // This rule ends when the former leader can no longer lead the group.
+        // An unrequested leadership may be offered again once its former leader can no longer lead the group. The closure tests
+        // whether the former leader still can.
         leader_balance.allow_offer_unless_voter(self.group, |former_leader| {
             configuration.may_lead(former_leader)
         });
     }
 
-    /// Reports a leadership transfer message to the node's [`LeaderBalance`]. Accepts an offer if the node is below its limit.
+    /// Updates the node's [`LeaderBalance`] for an incoming transfer (`TimeoutNow`), request or offer. Accepts an offer if the node
+    /// is below its limit.
     pub(super) fn on_leadership_message(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
         let is_transfer = matches!(envelope.message, Message::TimeoutNow);
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
             return;
         }
-        // `WantLeadership` is a request if a follower sends it, and an offer if the leader does.
         let mut leader_balance = turn.leader_balance.lock();
         if is_transfer {
             leader_balance.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
-            // The sender wants to lead again, so the leaderships that it has transferred to this node may be offered again.
+            // This is a request. Its sender is able to lead again, so the unrequested leaderships that came from it may be offered.
             leader_balance.allow_offers_from(envelope.from);
         } else if self.accepts_offers(turn)
             && leader_balance.record_request_if_below_limit(self.group)
         {
+            // This is an offer, and the request accepts it.
             self.raft.request_leadership();
         }
     }
@@ -105,14 +115,16 @@ impl<P, R> Replica<P, R> {
         is_balancing_active && turn.limits.election_priority == 0 && self.can_lead(turn)
     }
 
-    /// Whether the node and the replica are healthy enough to lead. `Room::Free` means that the log accepts new entries.
+    /// Whether the node and the replica are healthy enough to lead: requests are not suspended, the log accepts new entries
+    /// (`Room::Free`), and the replica has neither failed nor is waiting for a snapshot.
     fn can_lead(&self, turn: &Turn<P, R>) -> bool {
         let is_healthy =
             !turn.leadership_requests.is_suspended && turn.log_space_for(self.group) == Room::Free;
         is_healthy && self.failure().is_none() && !self.awaits_state()
     }
 
-    /// Schedules the next leadership request, after `attempts` unsuccessful ones.
+    /// Cancels the scheduled request, and schedules a new one if this replica should lead. `attempts` is the number of earlier,
+    /// unsuccessful requests.
     fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
         let delay = u64::from(turn.config.lead_again_ticks) << attempts.min(MAX_DOUBLINGS);
         self.leadership_request_tick = 0;
@@ -137,7 +149,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Sends this shard's leadership offers. Shard 0 starts a new round of offers in each election timeout.
+    /// Sends the offers for this shard's groups. Once per election timeout, shard 0 first selects the groups that the node offers.
     pub(super) fn offer_leaderships(&mut self) {
         let turn = &self.turn;
         let mut leader_balance = turn.leader_balance.lock();
@@ -190,10 +202,11 @@ impl<P, R> Shard<P, R> {
                 replica.schedule_leadership_request(turn, attempts);
                 continue;
             }
-            // The backoff is not reset while the group has no leader. Otherwise:
+            // The next request is scheduled in advance, and is cancelled if this one succeeds. While the group has no leader, the
+            // delay stays as it is: it does not double, and it must not be reset either. With a reset:
             // 1. This node reaches the leader, but no quorum.
-            // 2. The leader transfers to it, and it loses the election.
-            // 3. It asks the next leader after the same short delay, and the cycle never ends.
+            // 2. The leader transfers the leadership to this node, which loses the election.
+            // 3. This node asks the next leader after the shortest delay again, and the cycle never ends.
             replica.schedule_leadership_request(
                 turn,
                 attempts + u32::from(replica.raft.leader().is_some()),
@@ -212,12 +225,14 @@ impl<P, R> Shard<P, R> {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)
             {
-                replica.raft.request_leadership(); // the leader may offer the group again
+                // This node is not the preferred leader, so the request causes no transfer. It only tells the current leader that
+                // this node can lead again, which allows that leader to offer its unrequested leadership.
+                replica.raft.request_leadership();
                 replica.mark_dirty(turn);
             }
             replica.raft.clear_transfer_record();
             replica.update_leader_balance(turn);
-            replica.schedule_leadership_request(turn, 0); // no failed attempts yet
+            replica.schedule_leadership_request(turn, /* attempts */ 0);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! The node's budget for log entries that only lagging peers need. All shards of a node share it.
+//! The node's budget of disk space for log entries that only lagging peers need. All event loops ("shards") of a node share it.
 //!
-//! A leader keeps these entries so that a peer can continue from the log after it has installed a snapshot. They are the group's
-//! **backlog**. When the backlogs exceed the budget, some groups compact anyway, and their peers get a snapshot.
-//! `docs/internals/state.md#entries-for-peers` has the reasons.
+//! A leader delays the compaction of entries that a lagging peer still needs. A peer that is installing a snapshot could otherwise
+//! need the next snapshot at once. These entries are the group's **backlog**. When the backlogs of all groups exceed the budget, some
+//! groups compact anyway, and their peers get a snapshot. See `docs/internals/state.md#entries-for-peers`.
 //!
 //! The budget depends on the **snapshot threshold**, the log size at which a group takes a snapshot.
 
@@ -15,14 +15,14 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this multiple of the snapshot threshold, plus the size of the largest state among the groups with a backlog.
+/// The budget is this multiple of the snapshot threshold, plus the largest snapshot size among the groups with a backlog.
 ///
-/// The added size covers the log's growth while that state is sent, provided that the network is faster than the write rate.
+/// The added size covers the log's growth while that snapshot is sent, provided that the network is faster than the write rate.
 const BUDGET_IN_SNAPSHOT_THRESHOLDS: u64 = 8;
-/// The minimum budget, which applies even on a full disk, so that a few appends in flight do not cause a snapshot. It is capped at
-/// a quarter of the snapshot threshold.
+/// The minimum budget is this size, or a quarter of the snapshot threshold if that is smaller. It applies even on a full disk, so
+/// that a few appends in flight do not cause a snapshot.
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
-/// The fixed cost of a snapshot in addition to its state, in bytes.
+/// The fixed cost of sending any snapshot, expressed in bytes. It is added to the snapshot's size when backlogs are compared.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The factor by which a second snapshot to the same peer counts as more expensive, because it also wastes the first one.
 const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
@@ -33,14 +33,14 @@ const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
 pub struct Backlog {
     pub entries: u64,
     pub bytes: u64,
-    /// The size of the snapshot that would replace the entries.
+    /// The estimated size of the snapshot that would replace the entries.
     pub(super) state_bytes: u64,
-    /// Whether a peer has already been sent a snapshot.
+    /// Whether a peer has already been sent a snapshot, and has not caught up yet.
     pub(super) was_snapshot_sent: bool,
 }
 
 impl Backlog {
-    /// Returns the cost of keeping the backlog: its size divided by the size of the snapshot that it avoids. The result is a
+    /// Returns the cost of keeping the backlog: its size divided by the cost of the snapshot that it avoids. The result is a
     /// fixed-point number with 32 fractional bits.
     fn cost(&self) -> u128 {
         let weight = if self.was_snapshot_sent {
@@ -59,9 +59,9 @@ impl Backlog {
 pub struct PeerBudget {
     /// Each shard's backlogs, as it last reported them.
     backlogs_by_shard: Mutex<BTreeMap<u32, Vec<(GroupId, Backlog)>>>,
-    /// Each shard's groups whose snapshot waits for disk space.
+    /// Each shard's groups that cannot write a snapshot file until disk space is free.
     waiting_for_space: Mutex<BTreeMap<u32, Vec<GroupId>>>,
-    /// Tracks the node's free disk space.
+    /// Tracks the node's free disk space, and grants it to work according to the work's [`Priority`].
     pub(super) account: Arc<Account>,
     /// Limits the number of snapshot files that wait to be sent to each peer.
     pub(super) slots: Arc<Slots>,
@@ -74,7 +74,7 @@ impl Default for PeerBudget {
 }
 
 impl PeerBudget {
-    /// Creates a budget. Backlogs get at most half of the disk space that `account` grants at [`Priority::Optional`].
+    /// Creates a budget. Backlogs get at most half of the free space that `account` allows for optional work.
     pub fn new(account: Arc<Account>) -> Self {
         Self {
             backlogs_by_shard: Mutex::default(),
@@ -114,8 +114,8 @@ impl PeerBudget {
         self.backlogs_by_shard.lock().insert(shard, backlogs);
     }
 
-    /// Returns the groups of all shards whose backlogs do not fit into the budget. The cheapest backlogs are kept first.
-    /// `log_space` says whether the log's disk is full.
+    /// Returns the groups of all shards whose backlogs do not fit into the budget. The backlogs with the lowest cost are kept first.
+    /// `threshold_bytes` is the snapshot threshold, and `log_space` says whether the log's disk is full.
     pub(super) fn groups_over_budget(&self, threshold_bytes: u64, log_space: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);

@@ -15,7 +15,7 @@ impl<P, R> Shard<P, R> {
     /// Starts a quorum recovery with these survivors. The response is immediate, and the group's status shows the progress.
     ///
     /// `basis` identifies the state of the replica on which the operator has based the decision. The request is refused if that
-    /// state has changed, or if the shard has stopped after a fatal error.
+    /// state has changed. It is also refused (`Fenced`) if this shard, the event loop that runs the group, has had a fatal error.
     pub(super) fn on_recover(
         &mut self,
         group: GroupId,
@@ -32,7 +32,8 @@ impl<P, R> Shard<P, R> {
         };
         if checked.is_ok() {
             self.with_replica(group, |replica, turn| {
-                replica.clear_outcast(turn); // an earlier recovery may have excluded and stopped this replica
+                // If an earlier recovery has excluded and stopped this replica (an "outcast"), the replica must run again first.
+                replica.clear_outcast(turn);
                 replica.step(turn, Input::Recover(survivors));
             });
         }

@@ -1,6 +1,8 @@
 //! Writes a snapshot file under a temporary name. The file is synced as it grows. It is deleted unless the caller *publishes* it by
 //! giving it its final name.
 //!
+//! The file consists of a header, a sequence of *chunks* with one checksum each, and a trailer ([`super::format`]).
+//!
 //! Invariants:
 //! - After an error, a file is never written, synced or published, because a failed sync may have dropped pages and marked them
 //!   clean. Dropping a [`Temporary`] deletes its file.
@@ -19,15 +21,18 @@ use crate::disk::DiskFile;
 
 /// A file that is being written, and is not visible to readers yet.
 pub(super) struct Temporary {
+    /// The directory of snapshot files.
     pub(super) files: Arc<Files>,
-    /// The file's key among the unfinished files of [`Files`].
+    /// The number under which `files` has registered this unfinished file.
     pub(super) number: u64,
     /// The temporary name, or `None` once the file is published.
     pub(super) name: Option<String>,
     pub(super) file: Arc<dyn DiskFile>,
-    /// The disk space that was granted for the file.
+    /// The disk space that the node has granted for the file. The node recalls the grant if the disk fills up.
     pub(super) claim: Arc<Claim>,
+    /// The file's length in bytes.
     pub(super) written: u64,
+    /// The number of bytes written since the last sync.
     unsynced: u64,
     is_failed: bool,
 }
@@ -55,7 +60,7 @@ impl Temporary {
     /// Appends bytes to the file. Syncs periodically, because one large flush of dirty pages would delay the log's own syncs.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_not_failed()?;
-        // The grant of disk space is recalled when the volume fills up.
+        // The file fails if its grant of disk space has been recalled.
         if let Err(error) = self.claim.check_recall() {
             return Err(self.fail(error.into()));
         }
@@ -119,7 +124,8 @@ pub(super) struct Writer {
     /// The content size of a full chunk. Chunk boundaries depend only on the state's bytes, so equal states give equal files.
     chunk_bytes: usize,
     /// The checksum of all bytes written so far, for the trailer.
-    sum: Hasher,
+    checksum: Hasher,
+    /// The number of chunks written so far.
     chunks: u64,
 }
 
@@ -138,10 +144,10 @@ impl Writer {
             seed: header.seed(),
             chunk,
             chunk_bytes,
-            sum: Hasher::new(),
+            checksum: Hasher::new(),
             chunks: 0,
         };
-        writer.put(&bytes)?;
+        writer.append_checksummed(&bytes)?;
         Ok(writer)
     }
 
@@ -150,9 +156,10 @@ impl Writer {
         self.out.written + (self.chunk.len() + TRAILER_BYTES) as u64
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Appends bytes to the file, and adds them to the trailer's checksum.
+    fn append_checksummed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.append(bytes)?;
-        self.sum.update(bytes);
+        self.checksum.update(bytes);
         Ok(())
     }
 
@@ -168,11 +175,11 @@ impl Writer {
         result
     }
 
+    /// Writes one chunk. `chunk` begins with space for the chunk's header, which this function fills in: length, kind and checksum.
     fn put_chunk(&mut self, kind: Kind, chunk: &mut [u8]) -> io::Result<()> {
-        // `write_chunk_head` fills in the chunk's header: its length, kind and checksum.
         self.seed.write_chunk_head(self.chunks, kind, chunk);
         self.chunks += 1;
-        self.put(chunk)
+        self.append_checksummed(chunk)
     }
 
     /// Writes the trailer and syncs the file. The caller still has to publish it.
@@ -181,7 +188,7 @@ impl Writer {
         let trailer = Trailer {
             bytes: self.out.written + TRAILER_BYTES as u64,
             chunks: self.chunks,
-            crc: self.sum.clone().finalize(),
+            crc: self.checksum.clone().finalize(),
         };
         self.out.append(&trailer.encode(self.seed))?;
         self.out.sync()?;
@@ -208,11 +215,12 @@ impl Write for Writer {
 }
 
 impl SnapshotOut for Writer {
+    /// Begins an attached file: a named file of the state machine that is embedded in the snapshot. Later writes are its content.
     fn begin_file(&mut self, name: &str) -> io::Result<()> {
         if MAX_NAME_BYTES < name.len() {
             let what = "a file's name in a snapshot is longer than 255 bytes";
             let error = io::Error::new(io::ErrorKind::InvalidInput, what);
-            // The snapshot must fail, because the following bytes would become part of the previous file.
+            // The snapshot must fail, because the following bytes would be appended to the preceding content.
             return Err(self.out.fail(error));
         }
         self.end_chunk()?;

@@ -1,4 +1,6 @@
-//! Assigns each message to a lane (a priority) of the send queue. `tests/simulation/wire` compiles this file too.
+//! Assigns each message to a lane (a priority class) of the send queue.
+//!
+//! The simulated network in `tests/simulation/wire` includes this file too, so that it uses the same lanes.
 
 use multiraft_engine::raft::message::Message;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// A token bucket with a burst of one chunk. The caller supplies the time.
+/// A token bucket for the chunks in which snapshots are sent. It reads no clock: the caller passes the time since a fixed origin.
 ///
-/// A transfer reserves bytes, and gets the time at which it may send them. Reservations are served in order, so no transfer
-/// starves another. In any `t` seconds, at most `t` times the rate plus one chunk is sent.
+/// A transfer reserves the bytes of its next chunk, and gets the time at which it may send them. Reservations are served in order,
+/// so no transfer starves another. In any `t` seconds, at most `t * bytes_per_second` bytes plus one chunk are sent.
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,

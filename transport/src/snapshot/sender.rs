@@ -1,18 +1,26 @@
 //! The sending side of one snapshot transfer to one peer. A transfer resumes across any number of connections.
 //!
-//! ```text
-//!            connect: Offer          Resume(n)             all acknowledged        Done
-//!  Down ───────────────▶ Offered ──────────────▶ Sending ────────────▶ Sending ──────────▶ Completed
-//!   ▲                       │                       │    Ack(n) ▲ │ Chunk  │
-//!   └──── disconnected ─────┴───────────────────────┴───────────┴─┴────────┘
-//!  any state: no acknowledgement within the stall timeout, or a refusal ──▶ Aborted
-//!             the receiver was still busy at the stall timeout ───────────▶ Postponed
-//!             the file cannot be read, or arrived damaged ────────────────▶ Suspect
-//! ```
-//! The sender offers the file, and the receiver responds with the offset at which to resume. The *window* is the maximum number
-//! of unacknowledged chunks. `Suspect` means that the sender's file may be corrupt.
+//! The sender *offers* the snapshot's file on each new connection, and the receiver responds with the offset at which to resume. The
+//! sender then sends the file in *chunks*, which the receiver acknowledges. The *window* is the maximum number of unacknowledged
+//! chunks. After the last chunk, the receiver verifies the file. It sends keepalives (`Alive`) meanwhile, and `Done` at the end.
 //!
-//! The state machine performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
+//! ```text
+//!         send Offer            receive Resume            receive Done
+//!  Down ─────────────▶ Offered ────────────────▶ Sending ──────────────▶ Completed
+//!   ▲                     │                         │ send Chunk, receive Ack
+//!   └─── disconnected ────┴─────────────────────────┘
+//! ```
+//!
+//! The transfer reports [`SnapshotSending`] events: `Started` at its first chunk, and then one of these final events.
+//!
+//! | Event | Cause |
+//! |---|---|
+//! | `Completed` | The receiver has the whole file. |
+//! | `Aborted` | No new bytes were acknowledged for the *stall timeout*, or the receiver has refused the snapshot. |
+//! | `Postponed` | The receiver was still busy at the stall timeout. |
+//! | `Suspect` | The sender's file may be corrupt: it cannot be read, or it arrived damaged. |
+//!
+//! [`SendingSnapshot`] performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
 //! time as `now`, measured from any fixed origin.
 //!
 //! Invariants:
@@ -33,8 +41,8 @@ use super::wire::{self, Frame, MAX_CHUNK_BYTES, MAX_OFFER_BYTES, Offer, Refusal}
 use crate::config::SnapshotLimits;
 use crate::error::Error;
 
-/// How often a receiver may lose acknowledged bytes before the transfer is aborted. Each restart brings new acknowledgements, so
-/// the stall timeout alone would never end such a loop.
+/// How often a receiver may lose acknowledged bytes before the transfer is aborted. The transfer restarts at a lower offset after
+/// each loss. That brings new acknowledgements, so the stall timeout alone would never end such a loop.
 pub const MAX_RESTARTS: u32 = 3;
 
 /// A snapshot that is being sent.
@@ -52,6 +60,7 @@ pub struct SendingSnapshot {
     sent_end: u64,
     /// How often the receiver has lost acknowledged bytes.
     restarts: u32,
+    /// The number of chunks that were resent since the last call of [`Self::take_resent_chunks`].
     resent_chunks: u64,
     /// When the last acknowledgement arrived, or when the transfer began.
     last_progress: Duration,
@@ -59,7 +68,9 @@ pub struct SendingSnapshot {
     verifying_heard_at: Option<Duration>,
     /// Whether the receiver's last response was `Busy`.
     is_receiver_busy: bool,
+    /// Whether the event `Started` has been recorded.
     started: bool,
+    /// Whether the final event has been recorded.
     ended: bool,
     events: Vec<SnapshotSending>,
 }
@@ -198,8 +209,9 @@ impl SendingSnapshot {
         })
     }
 
-    /// Marks a chunk as sent, and returns the frame to write. Returns `None` if the chunk was read for a connection that has
-    /// broken since, or if the transfer has ended.
+    /// Marks `chunk` as sent, and returns the frame that the caller must write.
+    ///
+    /// Returns `None` if the chunk was read for a connection that has broken since, or if the transfer has ended.
     pub fn leave(&mut self, chunk: Chunk) -> Option<Bytes> {
         let Phase::Sending { next } = &mut self.phase else {
             return None;
@@ -302,12 +314,14 @@ impl SendingSnapshot {
         }
     }
 
+    /// Handles the receiver's response to the offer: it has the file up to `offset`.
     fn on_resume(&mut self, offset: u64, now: Duration) -> Result<(), Error> {
         if offset > self.file.bytes() {
             return Err(Error::Malformed("more than the whole file"));
         }
         self.phase = Phase::Sending { next: offset };
         if offset < self.acked {
+            // The receiver has lost bytes that it had acknowledged.
             self.restarts += 1;
             self.acked = offset;
             self.verifying_heard_at = None;
@@ -320,6 +334,7 @@ impl SendingSnapshot {
         Ok(())
     }
 
+    /// Records that the receiver has the file up to `offset`. At the end of the file, the receiver's verification begins.
     fn on_acked(&mut self, offset: u64, now: Duration) {
         if offset > self.acked {
             self.last_progress = now;
@@ -330,8 +345,10 @@ impl SendingSnapshot {
         }
     }
 
-    /// Returns the time at which the transfer ends unless more bytes are acknowledged. While the receiver verifies the file, the
-    /// longer finish timeout applies, provided that the receiver keeps sending keepalives.
+    /// Returns the time at which the transfer ends unless more bytes are acknowledged.
+    ///
+    /// While the receiver verifies the file, it has until the longer `finish_timeout`. It must still send a keepalive within each
+    /// stall timeout.
     pub fn deadline(&self) -> Duration {
         match self.verifying_heard_at {
             None => self.last_progress + self.limits.stall_timeout,
@@ -388,6 +405,7 @@ impl SendingSnapshot {
         self.end(SnapshotSending::Completed);
     }
 
+    /// Records the event `Started`, at most once.
     fn start(&mut self) {
         if !self.started && !self.ended {
             self.started = true;
@@ -395,6 +413,7 @@ impl SendingSnapshot {
         }
     }
 
+    /// Records the final event, unless the transfer has already ended.
     fn end(&mut self, end: SnapshotSending) {
         if !self.ended {
             self.ended = true;

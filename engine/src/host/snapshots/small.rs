@@ -1,8 +1,12 @@
-//! The threads for the snapshots of small groups.
+//! Runs the snapshot work of small groups, such as saving or restoring a snapshot, on extra threads.
 //!
-//! A large group's snapshot needs bandwidth and memory, so only a few threads do that work. A small group's snapshot spends most
-//! of its time waiting for syncs. Many small snapshots therefore run at once, because a file system serves all waiting syncs with
-//! one journal commit.
+//! A large group's snapshot needs bandwidth and memory, so only a few regular snapshot threads do that work. A small group's snapshot
+//! spends most of its time waiting for syncs. Many small snapshots therefore run at once, because a file system serves all waiting
+//! syncs with one journal commit.
+//!
+//! A node that joins a group receives a snapshot, and restores the group's state from it. These snapshots arrive one at a time, so
+//! each restore would finish before the next one starts, and they would share no journal commit. While the node is joining many
+//! groups, it therefore collects the restores and starts them together, as a *batch*.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -17,8 +21,8 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// Restores are not batched while at most this many groups are joining. The disk is then mostly idle, so batching would only delay
-/// them.
+/// Restores are not batched while the node is joining at most this many groups. The disk is then mostly idle, so batching would only
+/// delay them.
 const FEW_JOINS: usize = 8;
 /// The longest time that a restore waits for its batch to fill.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,17 +62,15 @@ impl<M: StateMachine> Inner<M> {
         });
     }
 
-    /// Calls `start` with the work of each small group, until the host stops.
-    ///
-    /// Snapshots arrive one at a time, so each restore would finish before the next one starts, and they would share no journal
-    /// commit. While many groups are joining, restores are therefore collected and started together, as a batch.
+    /// Takes queued work until the host stops. Passes a large group's work to the regular snapshot threads, and calls `start` with
+    /// a small group's work. The restores of joining groups are started in batches.
     fn dispatch_by_size(&self, start: &mut dyn FnMut(SnapshotWork)) {
         let SnapshotQueues {
             unclassified,
             large,
             ..
         } = &self.snapshot_queues;
-        // `membership_calls` lists the groups that a caller is waiting to join or leave.
+        // `membership_calls` lists the groups for which a caller waits until this node has joined or left them.
         let is_joining_or_leaving = |group| self.membership_calls.lock().contains_key(&group);
         let (mut batch, mut deadline) = (Vec::new(), Instant::now());
         while let Some(work) = unclassified.take() {
@@ -85,6 +87,7 @@ impl<M: StateMachine> Inner<M> {
                 SnapshotWork::Begin(_) | SnapshotWork::Task(_) => start(work),
             }
             // A batch takes half of the joining groups, so that the other half receives its snapshots while the batch is restored.
+            // `joins` also counts the groups that the node is leaving.
             let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
             let batch_size = (joins / 2).min(MAX_THREADS);
             // `wait_until` returns false if the deadline passes before more work arrives.
@@ -94,6 +97,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
+    /// Whether the snapshot is below the state machine's size limit for small ones. A file that cannot be opened counts as large.
     fn is_small(&self, work: &SnapshotWork) -> bool {
         let machine = &self.parts.machine;
         let file_bytes = |group, index| {

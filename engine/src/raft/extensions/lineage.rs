@@ -3,11 +3,11 @@
 //! Raft assumes that an index and a term identify one entry (Raft §5.3). Two mistakes break that assumption, because they reuse
 //! indexes and terms:
 //!
-//! - The group is bootstrapped (*founded*) a second time, on empty disks.
+//! - The group is bootstrapped a second time, on empty disks. A bootstrap is called a **founding** here.
 //! - A majority is restored from earlier copies of its disks, and accepts new writes. Its log then *diverges* from the original.
 //!
 //! Random numbers reveal both mistakes. Each leader draws a number for its term. That number and the term's position in the log are
-//! the term's **mark**. The mark of the leader that wrote entry 1 identifies the founding.
+//! the term's **mark**. The random number of the leader that wrote entry 1 identifies the founding.
 //!
 //! A replica keeps the marks of the founding and of the latest terms. This list is its **lineage**, which it sends to its peers in
 //! a [`HistorySummary`] ([`super::history`]). Two different marks for one term prove that the histories differ:
@@ -29,7 +29,7 @@ use crate::types::{Index, NodeId, Term};
 
 /// The number of marks that remain when a lineage is pruned. Release 0.4.0 reads only this many.
 pub(crate) const RETAINED_MARKS: usize = 16;
-/// The maximum number of marks. A lineage grows to this size while a member is absent.
+/// The maximum number of marks. A lineage is not pruned while a member lags behind, so it can grow to this size.
 pub(crate) const MAX_MARKS: usize = 256;
 
 /// The identity of one leader's term: its position in the log, and a random number.
@@ -65,8 +65,11 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
-    /// Returns the lineage with only the marks that are known to describe `log`. The others must be omitted because a follower
-    /// stores its leader's lineage before it has all the entries.
+    /// Returns the lineage with only the marks that are known to describe `log`. A follower stores its leader's lineage before it
+    /// has all the entries, so some marks may describe entries that it lacks.
+    ///
+    /// A mark is kept if the log has the mark's first entry. It is also kept if the term of the last committed entry has a mark and
+    /// is not older, which covers compacted entries.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -84,9 +87,9 @@ impl Lineage {
     /// A full lineage normally drops its oldest mark. If the newer half of its marks is uncommitted, it drops the newest instead.
     /// Otherwise:
     ///
-    /// 1. A replica that conflicts with another history wins many elections, and steps down each time.
-    /// 2. The marks of these terms displace those that show the conflict.
-    /// 3. A replica of the other history follows it.
+    /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
+    /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
+    /// 3. A replica of the other history finds no conflict any more, and follows that leader.
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
@@ -122,8 +125,8 @@ impl Lineage {
         })
     }
 
-    /// Returns how many of the oldest marks are never dropped. If the founding is unknown, the oldest mark stays to identify the
-    /// history. Otherwise:
+    /// Returns how many of the oldest marks are never dropped: 0 if the founding is known, and 1 if it is not. In the latter case the
+    /// oldest mark identifies the history. Without that mark:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
@@ -146,7 +149,7 @@ impl Lineage {
         Some(self.founding? == other.founding?)
     }
 
-    /// Whether one term had two leaders, which no single history allows (Raft §5.2).
+    /// Whether the two lineages show different leaders for one term, which no single history allows (Raft §5.2).
     fn has_different_mark_for_a_term(&self, other: &Self) -> bool {
         let differs = |own: &Mark| other.mark_of(own.term).is_some_and(|mark| mark != *own);
         self.marks.iter().any(differs)
@@ -155,20 +158,20 @@ impl Lineage {
 
 /// A summary of a replica's history, which it sends to a peer for comparison.
 ///
-/// A replica also stores a summary with its membership. A stored summary uses only `lineage` and `commit`.
+/// A replica also stores its own summary on disk, next to its membership. A stored summary uses only `lineage` and `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HistorySummary {
     pub lineage: Lineage,
     /// In a sent summary, the sender's last committed entry.
     ///
-    /// In a stored summary, this is zero except on a joining witness (a voter without data). There it holds the
-    /// [barrier](super::barrier): the committed entry that a candidate must have to get the witness's vote.
+    /// In a stored summary, this field has another use, and is usually zero. A joining witness (a voter without data) stores its
+    /// [barrier](super::barrier) here: the committed entry that a candidate must have to get the witness's vote.
     pub commit: (Index, Term),
     /// Whether the sender leads in the term of the message.
     pub leads: bool,
     /// The nonce of the request that this summary responds to, or 0.
     pub nonce: u64,
-    /// The last entry that the receiver has acknowledged to this leader.
+    /// If the sender leads, the last index that the receiver has acknowledged to it.
     pub acknowledged: Index,
 }
 
@@ -188,10 +191,11 @@ impl HistorySummary {
     }
 
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
-    /// then differ without any proof.
+    /// then differ although no mark proves it.
     ///
-    /// The check needs the mark of that entry's term, and the next mark. A missing mark counts as dropped only if many later marks
-    /// exist. In a shorter lineage, the gap comes from a leader of an earlier release, which draws no marks.
+    /// The check needs the mark of that entry's term, and the next mark, which shows where the term ends. A missing mark counts as
+    /// dropped only if at least `RETAINED_MARKS / 2` later marks exist. With fewer, the gap comes from a leader of an earlier
+    /// release, which draws no marks.
     pub(in crate::raft) fn has_dropped_marks_to_check(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -201,9 +205,10 @@ impl HistorySummary {
             && (self.lineage.mark_of(term).is_none() || later[0].previous_term != term)
     }
 
-    /// Returns this summary with `leads` set if its log would win the vote of `other` (Raft §5.4.1).
+    /// Returns a copy of this summary, with `leads` also set if its log has a newer last term than that of `other`.
     ///
-    /// Such a replica could become the leader of `other`, so [`Self::contradicts`] must consider its uncommitted entries too.
+    /// Such a replica would get the vote of `other` (Raft §5.4.1), and could become its leader. [`Self::contradicts`] must therefore
+    /// consider its uncommitted entries too.
     pub(in crate::raft) fn as_leader_if_electable_by(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -211,9 +216,10 @@ impl HistorySummary {
         }
     }
 
-    /// Whether this log has a different entry where `other` has a committed one.
+    /// Whether the marks of this log rule out an entry that `other` has committed.
     ///
-    /// Only this log's committed entries count, unless it is a current leader's. A leader has all committed entries (Raft §5.4).
+    /// Normally only the marks of committed entries count, because uncommitted entries may still be replaced. For a current leader
+    /// all marks count, because a leader's log has all committed entries (Raft §5.4).
     pub(in crate::raft) fn contradicts(&self, other: &Self) -> bool {
         let marks = other.lineage.marks.iter();
         let first_entries = marks.map(|mark| (mark.first_index, mark.term));
@@ -236,7 +242,8 @@ impl HistorySummary {
 pub(in crate::raft) enum Relation {
     /// No evidence shows that the histories differ.
     Same,
-    /// The peer has a different first entry, but has committed nothing. It may be the group's first leader, which was deposed.
+    /// The peer has a different first entry, but has committed nothing. This can happen in a single history: the group's first leader
+    /// may have been deposed before it committed entry 1.
     UncommittedFounding,
     /// The histories have the same founding, and have diverged since.
     Diverged,
@@ -247,7 +254,7 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The stored lineage of a replica that may have lost its log ([`super::quarantine`]). It still identifies the founding.
+    /// The stored lineage, if the replica may have lost its log ([`super::quarantine`]). It still identifies the founding.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -256,7 +263,8 @@ pub(in crate::raft) struct Evidence<'a> {
 }
 
 impl Evidence<'_> {
-    /// Whether the replica belongs to a particular history. A new replica may still follow any leader.
+    /// Whether the replica belongs to a particular history: it has recorded an incarnation, or has a lineage and a committed entry.
+    /// A replica without an established history is new, and may follow any leader.
     pub(in crate::raft) fn has_established_history(&self) -> bool {
         let HistorySummary {
             lineage, commit, ..
@@ -284,8 +292,8 @@ impl Evidence<'_> {
         }
     }
 
-    /// Whether both replicas may stem from the same bootstrap. If either lacks the founding's number, common marks and incarnations
-    /// decide.
+    /// Whether both replicas may stem from the same founding. The random numbers of their foundings decide if both are known.
+    /// Otherwise a common mark or a common incarnation suffices, and so does a lack of evidence.
     fn shares_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_same_founding(other).unwrap_or_else(|| {
@@ -296,8 +304,8 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left, or runs an earlier release, reports only a membership. The two memberships may have no member
-            // in common, so the same founding is assumed unless an incarnation contradicts it.
+            // A node that has left the group, or runs an earlier release, sends an empty summary with its membership. The two
+            // memberships may have no member in common, so the same founding is assumed unless an incarnation contradicts it.
             let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
@@ -318,7 +326,8 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // Earlier releases record no founding number. If this replica has one, its group may have been founded after the other's.
+        // The caller found that a founding number is unknown. If this replica has one, the other lacks it, and its group may date
+        // from an earlier release. This replica's group may then be a later, second founding.
         let may_be_newer_group =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

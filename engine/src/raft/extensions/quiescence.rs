@@ -7,7 +7,8 @@
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
 //!
-//! The public API calls quiescence *rest*: `Message::Rest` is `Quiesce`, and `Limits::rest_ticks` is the length of a quiescence.
+//! [`Rpc`] is the internal form of a message, and [`Message`] is its public form. The public names differ: `Rpc::Quiesce` is
+//! `Message::Rest`, and `Limits::rest_ticks` is the length of a quiescence. `Rpc::WakeUp` is a message that wakes its receiver.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. Lease reads need heartbeats, so they disable it.
@@ -21,8 +22,8 @@
 //! so that votes do not split. The group id selects this **failover order** (`Group::failover_delay_ticks`). A voter that still has
 //! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 //!
-//! A request may wake a follower before the transport has noticed the failure. That follower begins the failover too, if the
-//! leader's node is **silent**: it has sent nothing for an election timeout (`shard/peer_silence.rs`). Silence alone wakes no
+//! A client's request may wake a follower before the transport has noticed the failure. That follower begins the failover too, if
+//! the leader's node is **silent**: it has sent nothing for an election timeout (`shard/peer_silence.rs`). Silence alone wakes no
 //! group, so a short pause of a node causes elections only in groups that have requests.
 //!
 //! # Other failures
@@ -36,8 +37,13 @@
 //! | A `Quiesce` message is lost. | That follower's election timer expires, and its pre-vote wakes the leader. |
 //! | A process hangs while its connections stay open. | A replica wakes at its next request, or when the quiescence times out. |
 //!
-//! A `WakeUp` is not repeated. It arrives after the last `Quiesce`, or else the connection closes, which wakes the follower too.
-//! The transport's queue and the receiver's inbox both accept it even when they are full.
+//! A `WakeUp` is not repeated, because it cannot be lost unnoticed. The transport's queue and the receiver's inbox both accept it even
+//! when they are full. It therefore arrives after the last `Quiesce`, unless the connection closes, which also wakes the follower.
+//!
+//! # Unreachable peers
+//!
+//! A leader regards a peer as **cut off** if a message to it may be lost, and the peer has not responded since. A peer that is cut
+//! off is also **disconnected** until its node connects again.
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -59,9 +65,9 @@ const NEXT_TICK: u32 = 1;
 pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
-    /// The leader whose last message quiesced this follower. The election timer has not run since that message.
+    /// The leader whose last message quiesced this follower. The follower has not heard from that leader since.
     pub leader: Option<NodeId>,
-    /// Ticks since this leader's last request or message.
+    /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
 }
 
@@ -85,7 +91,7 @@ impl Group {
 
     /// Records the ticks that the caller has skipped. `ticks_left` is the result of [`Self::quiescent_ticks`] minus those ticks.
     ///
-    /// A leader advances its tick count. For a reachable peer, the skipped ticks do not count as time without a response.
+    /// A leader adds the skipped ticks to its tick count. For a reachable peer, they do not count as time without a response.
     pub(crate) fn advance_quiescence(&mut self, ticks_left: u32) {
         let skipped = self.quiescence.remaining_ticks.saturating_sub(ticks_left);
         self.quiescence.remaining_ticks -= skipped;
@@ -111,10 +117,10 @@ impl Group {
         !self.writes.pending.is_empty()
             || self.election.promise_elapsed < self.limits.election_ticks // a read lease may still forbid a vote
             || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
-            || self.must_announce_format() // the group has not recorded this node's command format
-            || self.report_of_other_incarnation().is_some() // the group has recorded another data directory for this node
+            || self.must_announce_format() // the group has not recorded which version of commands this node supports
+            || self.report_of_other_incarnation().is_some() // a peer reports that the group knows this node with another disk
             || self.history.needs_ticks() // a comparison of this log with a peer's is in progress
-            || self.log.applying() < self.log.commit()
+            || self.log.applying() < self.log.commit() // committed entries are not queued for the state machine yet
     }
 
     /// Wakes the replica, unless the input is a tick, completes earlier work, or is part of quiescing.
@@ -143,11 +149,11 @@ impl Group {
         }
     }
 
-    /// Ends the quiescence. A replica that was quiesced also sends a `WakeUp` to `leader_to_wake`. Otherwise:
+    /// Ends the quiescence. A replica that was quiesced also sends a `WakeUp` to `leader_to_wake`. Without that message:
     ///
     /// 1. A removed member returns, does not know the leader, and asks the followers for their votes.
     /// 2. The followers wake and refuse, and their election timers run again.
-    /// 3. They get no heartbeats, and replace a healthy leader.
+    /// 3. The leader is still quiesced and sends no heartbeats, so the followers replace it although it is healthy.
     pub(in crate::raft) fn wake(&mut self, leader_to_wake: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
@@ -168,7 +174,7 @@ impl Group {
 
     /// Wakes the leader when a disconnected peer's node connects. The leader sends heartbeats until that peer responds.
     ///
-    /// A wiped voter may know no current member, so it could not wake the leader with a pre-vote.
+    /// A voter whose disk was wiped may know no current member, so it could not wake the leader with a pre-vote.
     pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -197,12 +203,13 @@ impl Group {
         self.unsent_wake_ups().cloned().collect()
     }
 
+    /// Returns the wake-up messages that this replica has queued, and that the caller has not taken yet.
     fn unsent_wake_ups(&self) -> impl Iterator<Item = &Envelope> {
         let unsent = self.effects.iter().flat_map(|effects| &effects.send);
         unsent.filter(|envelope| envelope.message.is_wake_up_call())
     }
 
-    /// Wakes the peers that a change has removed. The leader sends them nothing after this.
+    /// Wakes the peers that a configuration change has removed. The leader sends them nothing after this.
     pub(in crate::raft) fn wake_removed_peers(&mut self) {
         self.wake_peers(|group, id| !group.configuration.contains(id));
     }
@@ -232,7 +239,8 @@ impl Group {
         let peers = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());
         let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
         self.election.elapsed = 0;
-        self.quiescence.remaining_ticks = ticks - ticks / 4; // The leader wakes first, even if a follower's clock is faster.
+        // The leader wakes after three quarters of the period, so that it wakes first even if a follower's clock is faster.
+        self.quiescence.remaining_ticks = ticks - ticks / 4;
         for to in peers {
             self.send(to, Rpc::Quiesce { commit, ticks });
         }
@@ -240,12 +248,13 @@ impl Group {
     }
 
     /// Whether this leader may quiesce. It must have no pending work, and a quorum must be up to date. Each remaining peer must be
-    /// a disconnected voter that may lead.
+    /// a disconnected voter that may lead, because only such a peer sends a pre-vote when it returns.
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
         let last = self.log.last();
+        // `ReadMode::Index` means that reads use ReadIndex, and no leases.
         let is_enabled = self.limits.rest_ticks > 0 && self.limits.reads == ReadMode::Index;
         let has_no_pending_work = is_enabled
             && self.log.applied() == last
@@ -260,14 +269,14 @@ impl Group {
         if !has_no_pending_work || !keeps_leadership {
             return false;
         }
-        // The peer must also be reachable, and have responded to a heartbeat that was sent after the group's last activity.
+        // An up-to-date peer has the whole log, is reachable, and has responded to a heartbeat sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
             peer.is_caught_up(last)
                 && leader.reads.has_heartbeat_response_after_activity(id)
                 && !peer.is_cut_off()
         };
-        // A disconnected voter wakes the group with a pre-vote when it returns. It may only have missed a message, however, so the
-        // leader first sends it heartbeats for an election timeout.
+        // A disconnected voter wakes the group with a pre-vote when it returns. The voter may also be up, and only have missed a
+        // message. The leader therefore first sends it heartbeats for an election timeout.
         let is_idle = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let is_disconnected = |id, peer: &Progress| {
             is_idle && peer.is_disconnected() && self.configuration.may_lead(id)
@@ -286,14 +295,16 @@ impl Group {
             && joint_vote(self.configuration.halves(), is_in_quorum) == VoteResult::Won
     }
 
-    /// Handles the leader's `Quiesce`. A follower that cannot quiesce responds, which wakes the leader.
+    /// Handles the leader's `Quiesce`. `commit` is the leader's commit index, and `ticks` is the length of the quiescence.
+    ///
+    /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // A follower does not quiesce under a new leader, or under one that was reported down. Otherwise:
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
-        // Newer entries have overtaken the message. One may have removed this replica, which no leader would wake again.
+        // Newer entries have overtaken the `Quiesce`. One of them may remove this replica, and no leader would wake it after that.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
@@ -302,7 +313,8 @@ impl Group {
         // The follower commits only as far as its log is known to match the leader's.
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // The follower quiesces only if it has its state and the whole committed log.
+        // The follower quiesces only if it has the whole committed log, and requests a snapshot if its state machine needs one.
+        // A halted state machine is one that cannot apply the next entry.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         } else if commit > commit_limit {
@@ -318,8 +330,10 @@ impl Group {
     }
 }
 
-/// Whether the input makes a `WakeUp` to the leader needless. A `PeerDown` does, and so does any message from that leader except a
-/// `WakeUp`.
+/// Whether a follower that this input wakes need not send a `WakeUp` to its leader.
+///
+/// After a `PeerDown` the leader is unreachable. A message from the leader shows that it is awake. The exception is the leader's own
+/// `WakeUp`, which it also sends when it stops leading.
 fn makes_wake_up_needless(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
@@ -342,7 +356,7 @@ impl Progress {
 impl Group {
     /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
     ///
-    /// These nodes have sent nothing for an election timeout. The replica acts only if it is awake, or if `input` wakes it.
+    /// The replica acts only if it is awake, or if `input` wakes it.
     pub(crate) fn check_leader_silence(&mut self, silent: &[NodeId], input: &Input) {
         let Some(leader) = self
             .quiescence
@@ -351,6 +365,7 @@ impl Group {
         else {
             return;
         };
+        // A message from the leader disproves the silence. A message with a higher term is taken as another replica's campaign.
         let is_asked_to_vote = match input {
             Input::Message(envelope) if envelope.from == leader => return,
             Input::Message(envelope) => envelope.term > self.term(),
@@ -360,7 +375,8 @@ impl Group {
         if self.is_quiesced() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
             return;
         }
-        // A replica whose timer has already expired campaigns again, because the other voters have ignored its earlier pre-vote.
+        // The election timer restarts with this replica's delay in the failover order. This also applies if the timer has already
+        // expired once, because the other voters have ignored the pre-vote that the replica sent then.
         self.quiescence.leader = None;
         self.election.is_leader_down = self.leader.is_some();
         self.election.elapsed = 0;
@@ -370,7 +386,8 @@ impl Group {
         } else if self.election.timeout == NEXT_TICK {
             // This replica is first in the failover order, so it campaigns now.
             self.on_election_timeout();
-            self.election.timeout = NEXT_TICK; // A retry, because the other nodes may not regard the leader as silent yet.
+            // It retries at the next tick, because the other nodes may not regard the leader as silent yet.
+            self.election.timeout = NEXT_TICK;
         } else {
             self.wake_voters(leader);
         }

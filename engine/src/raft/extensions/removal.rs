@@ -2,7 +2,8 @@
 //!
 //! A removed replica may never get the entry that removes it, because the leader stops replicating to it. A replica therefore sends
 //! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
-//! configuration without the replica responds with [`Rpc::RemovalNotice`].
+//! configuration without the replica responds with [`Rpc::RemovalNotice`]. A notice holds a **report**: the sender's membership, its
+//! applied index, and a summary of its log. Some other messages hold a report too, and can serve as a notice.
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -14,14 +15,15 @@
 //! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
 //! data is lost.
 //!
-//! A notice may be outdated, because its sender has missed that the replica has joined again. Each notice therefore includes its
-//! sender's applied index. The replica ignores a sender that has not applied the last configuration change in the replica's own
-//! log. That check suffices, because a replica must have the change that added it before it acknowledges any later entry.
+//! A notice may be outdated, because its sender has missed that the replica has joined again. The replica therefore ignores a sender
+//! whose applied index is below the last configuration change in the replica's own log. That check suffices, because a replica must
+//! have the change that added it before it acknowledges any later entry.
 //!
 //! # Voters that lack the commit index
 //!
 //! A leader may commit a change, and fail before the remaining voters learn the commit index. The only replica that knows it may be
-//! one that the change has removed or demoted. The voters still need its vote, but it refuses a candidate with a shorter log.
+//! one that the change has removed or demoted. The voters have not applied the change, so they still need that replica's vote. The
+//! replica refuses a candidate with a shorter log, however.
 //!
 //! Such a replica therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
 //! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
@@ -29,14 +31,22 @@
 //! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
 //! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
 //!
-//! # Other uses of removal notices
+//! # Other reasons for a removal
 //!
 //! A removal notice also tells a replica that the group continues without it in these cases:
 //!
-//! - The replica is [quarantined](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
-//! - The node's disk was wiped. Each data directory has a random id, its [incarnation](super::incarnation), and the group has
+//! - The replica is [**quarantined**](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
+//! - The node's disk was **wiped**. Each data directory has a random id, its [**incarnation**](super::incarnation), and the group has
 //!   recorded the id of the earlier directory.
-//! - An operator has forced a minority of the group to continue alone, which is a [quorum recovery](super::recovery).
+//! - An operator has forced a minority of the group to continue alone, which is a [**quorum recovery**](super::recovery). Each
+//!   recovery raises the term by a large, fixed amount, so [`recovery_count`] can derive the number of recoveries from a term.
+//!
+//! # Joining replicas
+//!
+//! A new replica is not in the configuration either, but must not conclude that it was removed. Two conditions describe it:
+//!
+//! - `is_joining`: the replica accepts no entries, because it has not installed its first snapshot yet, or is quarantined.
+//! - `is_join_pending`: the node has asked for a role in the group, and does not have that role yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -93,6 +103,7 @@ impl RemovalNotices {
         self.has_quorum_of(|_| true)
     }
 
+    /// Like [`Self::has_quorum`], but only the senders for whose log `counts` returns true count towards the quorum.
     fn has_quorum_of(&self, counts: impl Fn(PeerLog) -> bool) -> bool {
         let has_reported = |id| self.senders.get(&id).copied().map(&counts);
         joint_vote(self.newest.configuration().halves(), has_reported) == VoteResult::Won
@@ -100,7 +111,7 @@ impl RemovalNotices {
 }
 
 impl Group {
-    /// Counts a tick, and asks the peers for the membership if this replica may have been removed.
+    /// Asks the peers for the membership if this replica may have been removed, and a request is due. Called at each tick.
     pub(in crate::raft) fn maybe_request_membership(&mut self) {
         let election_ticks = self.limits.election_ticks;
         // A non-member asks three times per election timeout, so that it is deleted soon.
@@ -111,9 +122,10 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A joining replica and a quarantined one are exempt. A learner that waits for its promotion is not: it may lack only the
-        // commit index, and be the only possible leader.
+        // A quarantined replica sends its own requests, and a new replica that waits to be added does not ask. A learner that waits
+        // for its promotion does ask: it may lack only the commit index, and be the only possible leader.
         let is_exempt = self.is_quarantined() || (self.is_joining() && self.is_join_pending());
+        // A replica also asks periodically while the group has not recorded its incarnation.
         let is_incarnation_check_due = self.tick_incarnation_check();
         if is_exempt || !(is_period_over || is_incarnation_check_due) {
             return;
@@ -123,7 +135,7 @@ impl Group {
         }
     }
 
-    /// Returns all other nodes in the applied membership, in the newest reported one, and in the list given for a join.
+    /// Returns all other nodes in the applied membership, in the newest reported one, and among the contacts given for a join.
     pub(in crate::raft) fn known_peers(&self) -> BTreeSet<NodeId> {
         let mut peers = self.configuration.all();
         if let Some(removal_notices) = self.lifecycle.removal_notices() {
@@ -134,16 +146,17 @@ impl Group {
         peers
     }
 
-    /// Whether this replica is joining or quarantined (`is_joining` covers both), or is missing from its own configuration.
+    /// Whether this replica is joining or quarantined, or is missing from its own configuration.
     fn is_non_member(&self) -> bool {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
-    /// Sends a removal notice to a non-member. A voter without a leader sends a member its commit index.
+    /// Responds to a `MembershipRequest`. A non-member gets a removal notice. A member gets a commit notice if this replica is a voter
+    /// without a leader, and no response otherwise.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // A failing peer's last `WakeUp` is handled here too. The sender must therefore respond to another heartbeat before an
-            // idle group may stop its heartbeats (`quiescence.rs`).
+            // This function also handles `WakeUp`, which a failing peer sends as its last message. The sender must therefore respond
+            // to another heartbeat before an idle group may stop its heartbeats (`quiescence.rs`).
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
@@ -153,7 +166,8 @@ impl Group {
         }
     }
 
-    /// Sends this replica's membership and a summary of its log, once they are durable. A joining replica sends nothing.
+    /// Sends this replica's report once the reported state is durable. `to_rpc` wraps the report in a message. A joining replica
+    /// sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_rpc: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;
@@ -184,15 +198,16 @@ impl Group {
         if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
-        // A report from before a quorum recovery is ignored, except by a wiped replica. That has no data to lose, and its own term
-        // may come from a recovery that has failed.
+        // A report from before a quorum recovery is ignored. A wiped replica accepts it, however: that replica has no data to lose,
+        // and its own term may come from a recovery that has failed.
         let is_wiped = self.log.last() == Index::ZERO
             && membership.has_other_incarnation(self.node, self.incarnation);
         if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            // A new witness needs a confirmed commit index (its barrier) from the leader, which may be any of these members.
+            // A new witness must get a confirmed commit index (its barrier) from the leader before it joins. Any of the reported
+            // members may be that leader.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
@@ -230,7 +245,8 @@ impl Group {
 
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
-        // A member also ignores a report of the membership that it has itself applied, because that membership includes it.
+        // A member needs a strictly newer membership, because the one that it has applied includes it. A non-member, or a replica
+        // whose incarnation is not the recorded one, also accepts a membership with the same index.
         let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
             membership.index < self.membership.index
         } else {
@@ -241,15 +257,18 @@ impl Group {
         let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
         let lacks_this_replica =
             is_valid && (is_other_incarnation || !configuration.contains(self.node));
-        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node.
+        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node. The
+        // report concerns that earlier incarnation, so the next two exceptions do not apply.
         let replaces_old_incarnation =
             is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
+        // A replica that waits to be added expects to be missing from the membership.
         let is_joining_again =
             self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
         // The sender may not have applied this replica's addition yet.
         let sender_is_behind = self.is_joining()
             && !replaces_old_incarnation
             && Some(applied) < self.lifecycle.leader_reported_index();
+        // The last check is for a quarantined replica, which may have forgotten an earlier removal and rejoin.
         if is_outdated
             || sender_is_behind
             || is_joining_again
@@ -277,14 +296,15 @@ impl Group {
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
     /// file before it deletes the replica.
     ///
-    /// An ordinary removal loses no data, but a quorum recovery always may. A quarantined or wiped replica leaves on its own
-    /// initiative, so a quorum must have proved that it has the replica's committed entries.
+    /// An ordinary removal loses no data. A quorum recovery may always lose some. A quarantined or wiped replica leaves on its own
+    /// initiative, and its data counts as safe only if a quorum has proved that it has the replica's committed entries.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
         };
         if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
-            // The log is empty or the stored term was lost. Only a quarantined replica may still have data, in its state machine.
+            // The log is empty, or the stored term was lost. Only a quarantined replica may still have data, in its state machine.
+            // That data is at risk if a quorum recovery lies between the replica's term and that of the notices.
             return self.is_quarantined()
                 && self.term() > Term::ZERO
                 && recovery_count(notices.term) != recovery_count(self.term());
@@ -297,8 +317,10 @@ impl Group {
         spans_recovery || (leaves_on_own_initiative && !quorum_has_committed_entries())
     }
 
-    /// Requests the replica's deletion once a quorum has reported the removal. A replica with another incarnation than the recorded
-    /// one only steps down here, because its node deletes it when it rejoins.
+    /// Requests the replica's deletion once a quorum has reported the removal.
+    ///
+    /// If the group has recorded another incarnation of this node, the replica only steps down. The node deletes such a replica
+    /// later, when it joins the group again.
     fn maybe_finish_removal(&mut self) {
         if self.report_of_other_incarnation().is_some() {
             return self.end_campaign_or_leadership();
@@ -318,8 +340,8 @@ impl Group {
 
 // Commit notices, for voters that lack the commit index.
 impl Group {
-    /// Sends the commit index to a refused candidate that has missed a change, if this replica is not a voter any more.
-    /// `candidate_configuration` is the index of the candidate's configuration.
+    /// Sends a commit notice to a candidate whose vote request was refused. It does so only if the candidate has missed a change, and
+    /// this replica is not a voter any more. `candidate_configuration` is the index of the candidate's configuration.
     pub(in crate::raft) fn send_commit_notice(
         &mut self,
         to: NodeId,

@@ -1,7 +1,14 @@
-//! The state of a replica that is joining or leaving its group. The parent module derives the replica's phase from it.
+//! The state of a replica that is joining or leaving its group. This file only stores it, and the parent module interprets it.
 //!
-//! A joining replica counts for no quorum until it has obtained a **barrier**: a commit index that a quorum has confirmed.
-//! A replica that may have lost votes or entries is **quarantined**. It also obtains a barrier, and must then leave and join again.
+//! A **joining** replica is new, and has not installed its first snapshot yet. Its node may have been a member before, and have
+//! forgotten entries that it acknowledged then. The replica therefore counts for no quorum until it has obtained a **barrier**: a
+//! commit index that a quorum has confirmed. It then votes only for candidates whose log reaches that index.
+//!
+//! A replica that may have lost votes or entries is **quarantined**. It never votes, and must leave the group and join again. It also
+//! obtains a barrier, by which it recognizes outdated reports of its removal.
+//!
+//! A replica that is about to be deleted may hold the last copy of some data. It is then **stopped**, so that the node can **export**
+//! that data to a file first.
 
 use std::collections::BTreeSet;
 
@@ -27,29 +34,32 @@ struct PendingChange {
     removal_notices: Option<RemovalNotices>,
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
-    /// Set once the replica has stopped, so that its data can be exported (saved to a file) before it is deleted.
+    /// Set once the replica has stopped for an export.
     stop: Option<Stop>,
-    /// Further nodes that receive this replica's requests, because the stored membership can be outdated. The caller of the join,
-    /// or a leader, supplies them.
+    /// Further nodes to which this replica sends its requests, because the stored membership can be outdated. They come from the
+    /// application's call to join the group, or from a peer.
     contacts: BTreeSet<NodeId>,
 }
 
-/// The state of a joining or quarantined replica. It counts for no quorum until it has received its barrier.
+/// The state of a joining or quarantined replica.
 #[derive(Debug)]
 struct AwaitingMembership {
+    /// The barrier, or the state of the request for it.
     barrier: Barrier,
     /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
+    /// A peer that has applied less may not know yet that the replica was added.
     leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,
 }
 
-/// The reason why a replica has stopped before its export.
+/// The reason why a replica has stopped.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// The group has lost its quorum, and was forced to continue without this replica (a quorum recovery).
+    /// The group has lost its quorum, and an operator has forced it to continue without this replica (a quorum recovery).
     Outcast,
-    /// The export is in progress. The node stores this membership when it deletes the replica afterwards.
+    /// The replica was removed, and its export is in progress. The value is the group's last known membership, which the node
+    /// stores when it deletes the replica.
     Exporting(Box<Membership>),
 }
 
@@ -184,7 +194,8 @@ impl Lifecycle {
         self.0.as_mut()?.awaiting.as_mut()
     }
 
-    /// Applies a change, and frees the allocation if nothing is left in it.
+    /// Calls `change` on the pending state, which it allocates if necessary. Frees that state again if the replica is settled
+    /// afterwards and will not rejoin.
     fn change(&mut self, change: impl FnOnce(&mut PendingChange)) {
         change(self.0.get_or_insert_default());
         if self.is_settled() && self.rejoins_as().is_none() {
