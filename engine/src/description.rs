@@ -1,7 +1,12 @@
 //! The description of a replica: the metadata that a node's log stores for a group, besides its entries and its hard state.
 //!
-//! A description has the replica's lifecycle stage (its `Standing`) and the group's membership. At startup, a node restores each of
-//! its replicas from its description.
+//! A description has the replica's lifecycle stage (its `Standing`) and the group's membership. At startup, a node restores each
+//! replica from that replica's description.
+//!
+//! The encoded form can also carry *notes*: optional fields of the encoded membership, which earlier releases skip. They are not
+//! fields of [`Description`]. Two notes record activities that a restart must resume:
+//! - A *rejoin*: the replica has lost data, and joins its group again with a given role and address.
+//! - An *export*: the replica is stopped until its data has been saved to a file, and is deleted afterwards.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -31,7 +36,7 @@ const WITNESS: u8 = 0x10;
 pub enum Standing {
     /// The replica is an initial member, or has received the group's state.
     Member,
-    /// The replica waits for a leader's snapshot.
+    /// The replica joins a running group, and waits for a leader's snapshot.
     ///
     /// The stored membership is the one that was passed to `Host::join`, including this node. If the group has removed an earlier
     /// replica of this node, the membership's index is the log index of that removal. Otherwise it is zero.
@@ -54,8 +59,8 @@ pub struct Description {
     pub standing: Standing,
     /// Whether the replica is a witness, which votes but stores no state.
     ///
-    /// The flag is stored because it cannot be derived. A removed replica is no longer in the membership. An empty state machine
-    /// may also belong to a full replica whose unflushed state was lost in a crash.
+    /// The flag is stored because it cannot be derived. The membership does not show it once the replica has been removed. An empty
+    /// state machine does not show it either, because a replica with data may have lost its unflushed state in a crash.
     pub is_witness: bool,
     /// The group's members.
     pub membership: Membership,
@@ -102,14 +107,13 @@ impl Description {
         Note::Exporting.find(membership).is_some()
     }
 
-    /// Marks an encoded description as that of a replica which has stopped until its export.
+    /// Returns the `encoded` description with a note that the replica waits for its export.
     pub(crate) fn with_export_note(encoded: &Bytes) -> Bytes {
         let membership = Note::Exporting.add_text(encoded.slice(HEADER_BYTES..), String::new());
         [encoded.slice(..HEADER_BYTES), membership].concat().into()
     }
 
-    /// Encodes like [`Self::encode`]. A replica that rejoins its group automatically also stores its role and address, `rejoin_as`.
-    /// They go into a `Note`, which is an optional field of the encoded membership that earlier releases skip.
+    /// Encodes like [`Self::encode`]. If `rejoin_as` is set, adds a note with that role and address, with which the replica rejoins.
     pub(crate) fn encode_with_rejoin(&self, rejoin_as: Option<&Member>) -> Bytes {
         let membership_bytes = self.membership.encode();
         let with_rejoin_note =

@@ -1,4 +1,4 @@
-//! Shares one allocation among equal values. Thousands of groups have the same members at the same addresses.
+//! Shares one allocation among equal values. This saves memory, because thousands of groups have equal lists of members.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl<T: ?Sized> Default for Interner<T> {
 }
 
 impl<T: ?Sized + Eq + Hash> Interner<T> {
-    /// Replaces `value` by the shared copy of it.
+    /// Replaces `value` by the shared copy of it. If there is none yet, `value` becomes the shared copy.
     pub(crate) fn intern(&mut self, value: &mut Arc<T>) {
         if let Some(shared) = self.values.get(value) {
             *value = Arc::clone(shared);

@@ -7,7 +7,7 @@
 //!                    └────────────────────────┴──────────────────────────────────┘
 //! ```
 //! The engine keeps three invariants:
-//! - A message is sent only after the state that it promises is durable.
+//! - A message that promises something, such as a vote or a stored entry, is sent only when that is durable.
 //! - A leader counts only the durable part of its own log towards a quorum.
 //! - An entry is applied only when it is committed, and durable on this node.
 //!

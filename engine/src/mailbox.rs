@@ -1,8 +1,8 @@
 //! A thread's input queue: many producers push items, and one consumer takes all of them after a single wake-up.
 //!
-//! The host has one mailbox for each event loop, and one for each thread that applies entries. Under load, items accumulate while the
-//! consumer works, and are then handled as one batch. Client requests and peer messages have separate size limits, so that a flood of
-//! one kind does not shut out the other.
+//! A node has one mailbox for each event loop, and one for each thread that applies entries. Under load, items accumulate while the
+//! consumer works, and are then handled as one batch. Client requests and peer messages share the queue, but count towards separate
+//! size limits (*lanes*), so that a flood of one kind does not shut out the other.
 
 use std::time::Instant;
 
@@ -22,7 +22,7 @@ pub struct Mailbox<T> {
 #[derive(Debug)]
 struct State<T> {
     items: Vec<T>,
-    /// The total weight of the queued items in each [`Lane`].
+    /// The total size of the queued items in each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it.
     weights: [Weight; 2],
     closed: bool,
     /// Whether all queued items came from [`Mailbox::push_quietly`], so that the owner has not been woken for them.
@@ -51,8 +51,8 @@ pub struct Weight {
 }
 
 impl Weight {
-    /// Returns the sum of both weights if it is within `limit`. If `self` has no bytes, the byte limit is ignored, so that an
-    /// oversized item is accepted eventually.
+    /// Adds an item's weight (`other`) to a lane's total (`self`), and returns the sum if it is within `limit`. If the lane has no
+    /// bytes, the byte limit is ignored, so that an oversized item is accepted eventually.
     fn add_within_limit(self, other: Self, limit: Self) -> Option<Self> {
         let sum = Self {
             count: self.count + other.count,
@@ -124,8 +124,8 @@ impl<T> Mailbox<T> {
         true
     }
 
-    /// Pushes items without waking the owner. They wait for the next regular push or maintenance run. Returns the items if
-    /// the mailbox is closed.
+    /// Pushes items without waking the owner. A sleeping owner takes them when another push or the periodic maintenance wakes it.
+    /// Returns the items if the mailbox is closed.
     pub fn push_quietly(&self, mut items: Vec<T>) -> Result<(), Vec<T>> {
         if items.is_empty() {
             return Ok(());
@@ -194,13 +194,15 @@ impl<T> Mailbox<T> {
         is_owner_asleep
     }
 
-    /// Like [`Self::take_at_once`], for a borrower. Also returns false if `is_wanted` rejects the items, which then stay queued.
+    /// Lets a borrower swap all queued items into `items`, without waiting, if `is_wanted` accepts them. Returns false if it rejects
+    /// them, or if the mailbox is closed and empty. Rejected items stay queued.
     pub(crate) fn take_if(&self, items: &mut Vec<T>, is_wanted: impl FnOnce(&[T]) -> bool) -> bool {
         let mut state = self.state.lock();
         is_wanted(&state.items) && Self::swap_items(&mut state, items)
     }
 
-    /// Ends a borrow. The owner wakes if `has_work` is set, its deadline has passed, items are queued, or the mailbox is closed.
+    /// Ends a borrow. The owner wakes if the borrower has left work for it (`has_work`), the deadline of its [`Self::take`] has
+    /// passed, items are queued, or the mailbox is closed.
     pub(crate) fn give_back(&self, has_work: bool) {
         let mut state = self.state.lock();
         let previous_owner = std::mem::replace(&mut state.owner, Owner::Asleep);
@@ -240,6 +242,7 @@ impl<T> Mailbox<T> {
                 }
             }
         }
+        // A single push is enough to wake the owner. Yielding once more lets further producers add to the same batch.
         if was_empty {
             yield_thread(&mut state);
         }
@@ -251,6 +254,7 @@ impl<T> Mailbox<T> {
         Self::swap_items(&mut self.state.lock(), items)
     }
 
+    /// Swaps the queued items into `items`. Returns false if the mailbox is closed and had no items.
     fn swap_items(state: &mut State<T>, items: &mut Vec<T>) -> bool {
         std::mem::swap(&mut state.items, items);
         state.weights = [Weight::default(); 2];

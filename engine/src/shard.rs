@@ -1,14 +1,19 @@
 //! A shard: the single-threaded event loop that drives some of a node's Raft groups.
 //!
 //! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and passes them to each
-//! replica's **core**, the Raft state machine [`Group`]. It returns the resulting work, in order: write, send, apply, respond.
+//! replica's **core**, which is its Raft logic ([`Group`]). It returns the resulting work, in order: write, send, apply, respond.
 //! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
 //! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!
-//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. Messages that depend on a batch wait until
-//! the log reports its ticket as durable. Committed entries go to the [apply stage](crate::apply), which runs the state machine.
+//! Passing an input to one replica is a **step**. Most steps wait in the **run queue**, which runs each replica's steps together.
+//! A replica is **dirty** if it may have output (**effects**) that the shard must collect at the end of the turn.
 //!
-//! If the log or the state machine fails, the shard stops permanently, and fails all requests with a `Fenced` error.
+//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. Messages that depend on a batch wait until
+//! the log reports its ticket as durable. Each core also numbers its own writes, and is told the **write number** of a durable one.
+//! Committed entries go to the [apply stage](crate::apply), which runs the application's state machine.
+//!
+//! If the log fails, or the state machine fails as a whole, the shard is **fenced**: it stops permanently, and fails all requests.
+//! If the state machine fails for only one group, only that group is **halted**.
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
@@ -85,7 +90,7 @@ use crate::types::{GroupId, HardState, Index, NodeId};
 /// The state of a replica at startup, apart from its log.
 #[derive(Debug, Clone)]
 pub struct Loaded {
-    /// The replica's metadata.
+    /// The replica's metadata in the log, such as its membership.
     pub description: Description,
     /// The state machine's applied index. A witness (a voter without data) has no state machine, and uses the start of its log.
     pub applied: Index,
@@ -93,9 +98,9 @@ pub struct Loaded {
     pub newest: Option<Snapshot>,
     /// The index of the snapshot from which this startup has restored the state machine, if any.
     pub recovered: Option<Index>,
-    /// Whether the membership comes from a snapshot, and is newer than the one in the log. The shard must then write it to the log.
-    /// Otherwise:
-    /// 1. The state includes the membership change, so that change is never applied again.
+    /// Whether the membership in `description` comes from a snapshot, and is newer than the one in the log. The shard must then write
+    /// it to the log. Without that write:
+    /// 1. The state machine is past the membership change, so that change is never applied again.
     /// 2. The snapshot is deleted.
     /// 3. The next startup loads the older membership, and keeps it forever.
     pub is_renewed: bool,
@@ -111,7 +116,7 @@ struct BatchInFlight {
     writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     messages: Vec<Envelope>,
-    /// Callbacks of the bootstrap calls that the batch completes.
+    /// Callbacks of the calls to bootstrap (create) a group that the batch completes.
     replies: Vec<BootstrapReply>,
     /// Groups whose new [`Description`] (metadata such as the membership) is in the batch.
     descriptions: Vec<GroupId>,
@@ -127,7 +132,7 @@ pub struct Shard<P, R> {
     groups: Replicas<P, R>,
     /// The inputs that the replicas have not handled yet.
     queue: RunQueue<P, R>,
-    /// The context that all replicas share, including the output of the current turn.
+    /// The context that all replicas share. It lives as long as the shard, and includes the output of the current turn (`turn.out`).
     turn: Turn<P, R>,
     /// The ticket of the last batch that was submitted to the log.
     ticket: u64,
@@ -160,7 +165,7 @@ pub struct Shard<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Creates an empty shard. `is_state_persistent` is whether the state machine's flushed state survives a restart.
-    /// `seed` initializes the random election timeouts and the request numbers.
+    /// `seed` initializes the random election timeouts, and the numbers that identify this node's requests.
     pub fn new(
         id: u32,
         config: Config,
@@ -216,8 +221,8 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A quarantined replica may have lost votes or entries, so it must leave its group and join again. That request is
-            // not needed if an interrupted rejoin has already been resumed.
+            // A replica whose disk may have lost votes or entries is *quarantined*. It must ask to leave its group and to join again
+            // (a *rejoin*). No new request is needed if `insert` has already resumed a rejoin that the restart interrupted.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -261,7 +266,8 @@ impl<P, R> Shard<P, R> {
         let is_state_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
-        // The node may have restarted while this replica was rejoining its group. The metadata then has the role to request.
+        // The stored metadata shows two activities that the restart may have interrupted. In a rejoin, it has the role and address to
+        // request. In an *export*, the replica is stopped until its data has been saved to a file.
         let rejoins_as = Description::rejoins_as(&stored.meta);
         if Description::is_exporting(&stored.meta) {
             replica.raft.set_rejoins_as(rejoins_as);
@@ -323,7 +329,7 @@ impl<P, R> Shard<P, R> {
         })
     }
 
-    /// Sets the state that the shard shares with the node's control plane.
+    /// Sets the state that all shards of the node share with the server, which manages their replicas.
     #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
         self.turn.supervision = supervision;
@@ -336,9 +342,10 @@ impl<P, R> Shard<P, R> {
         replica.is_some_and(|replica| replica.raft.may_defer(envelope.to, &envelope.message))
     }
 
-    /// Handles one input. [`ShardInput`] documents each kind.
+    /// Handles one input. [`ShardInput`] documents each kind. `route_input` calls this, unless the input's group is moving or has
+    /// moved to another shard.
     fn on_input(&mut self, input: ShardInput<P, R>) {
-        // Most inputs are queued per group. Any other input must not overtake them, so the queue runs first.
+        // Most inputs go into the run queue. Any other input must not overtake them, so the queued steps run first.
         if !input.uses_run_queue() {
             self.run_steps();
         }
@@ -369,7 +376,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::Halted(halted) => self.on_halted(halted),
             ShardInput::Unreadable(group, index) => self.step(group, Input::Unreadable(index)),
             ShardInput::Damaged(group, error) => self.with_replica(group, |_, turn| {
-                // The task is ordered after the group's pending apply tasks.
+                // The group's state is corrupt. The apply stage stops the group after its pending tasks.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }),
             ShardInput::Detached(group, apply_state) => self.on_detached(group, apply_state),
@@ -378,7 +385,8 @@ impl<P, R> Shard<P, R> {
             ShardInput::SnapshotSending(transfer, status) => {
                 self.on_snapshot_sending(transfer, status);
             }
-            _ if self.turn.fatal_error.is_some() => {} // a failed node stays silent, so that its peers elect new leaders
+            // A fenced shard ignores the inputs below. It stays silent, so that its peers elect new leaders.
+            _ if self.turn.fatal_error.is_some() => {}
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
                 for envelope in envelopes {
@@ -406,7 +414,8 @@ impl<P, R> Shard<P, R> {
             ShardInput::Relieve(to, target_permille) => {
                 self.move_group_by_load(to, target_permille);
             }
-            // The node is handing its leaderships over, and must not ask for them back.
+            // A node normally requests the leadership of the groups whose preferred leader it is. It must not do so while it hands
+            // its leaderships to other nodes.
             ShardInput::GiveWay => self.turn.leadership_requests.is_suspended = true,
             ShardInput::LeadAgain => self.resume_leadership_requests(),
             ShardInput::Compact(group, index) => {
@@ -429,7 +438,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // Leaderships that this node took over from `node` may be offered to other nodes again, to balance the leaders.
+        // To balance the leaders, this node offers some of its leaderships to other nodes. It holds back those that `node` has handed
+        // over unrequested. That restriction ends now, because `node` may be restarting.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -439,7 +449,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Handles the groups that the apply stage has halted because their state has failed.
+    /// Handles the groups that the apply stage has halted, because the state machine has failed for them.
     fn on_halted(&mut self, halted: Vec<Halted>) {
         for (group, index, error) in halted {
             match self.groups.get_mut(&group) {
@@ -502,7 +512,7 @@ impl<P, R> Shard<P, R> {
             let fenced = Err(BootstrapError::Fenced(error.clone()));
             out.answers.push(AdminResponse::Bootstrap(reply, fenced));
         }
-        out.apply.push(ApplyTask::GiveUp);
+        out.apply.push(ApplyTask::GiveUp); // fails the proposals that wait in the apply stage
         self.turn.fatal_error = Some(error);
         self.cancel_move();
     }
@@ -534,7 +544,8 @@ impl<P, R> Shard<P, R> {
         self.run_queue(|replica, turn| {
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
-                // A replica normally learns of a durable write at its next input. It is notified at once if work waits for that.
+                // A replica normally checks at its next input whether its write is durable. If work waits for that write, the replica
+                // subscribes to the write's batch instead, and is notified at once.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
@@ -548,7 +559,7 @@ impl<P, R> Shard<P, R> {
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
-            // The node tracks whether several groups compete for the log.
+            // The node delays a busy group's proposals only while several groups compete for the log (module `pacing`).
             self.turn.supervision.log_writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
@@ -581,13 +592,13 @@ impl<P, R> Shard<P, R> {
 /// The writes of one turn, merged into one for each group.
 struct MergedWrites {
     all: Vec<GroupWrite>,
-    /// The positions in `all` of the writes that create, remove or describe a group. A linear search for each write would take
-    /// quadratic time after a bootstrap of thousands of groups.
+    /// The positions in `all` of the *metadata writes*, which create or remove a group, or change its description. A linear search for
+    /// each write would take quadratic time after a bootstrap of thousands of groups.
     with_meta: BTreeMap<GroupId, usize>,
 }
 
 impl MergedWrites {
-    /// Starts with the writes that create, remove or describe groups.
+    /// Starts with the turn's metadata writes.
     fn new(with_meta: Vec<GroupWrite>) -> Self {
         let positions = with_meta.iter().enumerate();
         Self {

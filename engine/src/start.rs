@@ -1,5 +1,5 @@
 //! Startup: creates the shards (the event loops that run the groups), and reconciles each stored group's log with its state machine
-//! and its snapshots.
+//! and its snapshots. A group's *state* is its data in the state machine, and its *description* is its metadata in the log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ impl<M: StateMachine> Start<'_, M> {
             // Each shard gets its own sequence of random numbers.
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = self.machine.keeps_state();
-            // Two closures below need the state machine. `is_upkeep` recognizes its internal commands, which hold no client data.
+            // Two closures below each need a handle of the state machine. `is_upkeep` tells whether a command is one of the state
+            // machine's internal commands, which hold no client data.
             let machine = Arc::clone(self.machine);
             let command_classifier = Arc::clone(&machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
@@ -56,7 +57,7 @@ impl<M: StateMachine> Start<'_, M> {
         shards
     }
 
-    /// Restores each group in the log on its shard, and deletes the snapshots of all other groups.
+    /// Restores each group that the log has, on the shard that `shard_of` names. Deletes the snapshots of all other groups.
     pub fn restore_groups<P, R>(
         &self,
         shards: &mut [Shard<P, R>],
@@ -95,13 +96,13 @@ impl<M: StateMachine> Start<'_, M> {
 
 /// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent.
 ///
-/// The `description` is the replica's metadata in the log. Installing a snapshot takes two steps: the log is reset to the
-/// snapshot's index, and then the state machine restores the file.
+/// Installing a snapshot takes two steps: the log is reset to the snapshot's index, and then the state machine restores the file.
+/// A crash can come before or between them. This function handles the following cases:
 ///
 /// - A state that ends before the log begins is restored from a snapshot. This happens after a crash before the state's last
 ///   flush, or between those two steps.
 /// - If that snapshot is corrupt, the replica starts anyway, and the leader sends it another one.
-/// - A corrupt state is restored from the replica's own snapshot, or emptied if the log still has all entries.
+/// - A corrupt state is restored from a local snapshot. Without one, the state is emptied if the log still has all entries.
 /// - The state may include a snapshot whose membership is newer than the one in the log's description. That membership is
 ///   adopted, because the configuration changes that the snapshot covers are not applied again.
 /// - Snapshots that do not match the log, because of a crash before the log's reset, are deleted.

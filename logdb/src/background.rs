@@ -1,8 +1,12 @@
-//! The log's background thread, which does the work that no batch should wait for. It frees old segments after moving their live
-//! records (module `compact`), and keeps a pool of preallocated files for future segments (module `reserve`).
+//! The background thread of the write-ahead log, which does the work that no append should wait for.
 //!
-//! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the
-//! state's lock with the writer, so a slow read of an old block delays no append.
+//! The log is a sequence of files, called *segments*. The writer appends *batches* of records to the newest one, the *active* segment.
+//! A record is *live* until a later one supersedes it. The thread has two jobs:
+//! - It frees old segments, after moving their live records to the end of the log (module `compact`).
+//! - It keeps a *pool* of preallocated files for future segments (module `reserve`).
+//!
+//! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the lock on
+//! the log's in-memory state with the writer, so a slow read of old records delays no append.
 //!
 //! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
 //! - A rewrite that frees space for the next segment waits until the active one is three quarters full, because many records
@@ -18,12 +22,12 @@ use crate::compact::Compactor;
 use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
-/// The interval at which the thread checks the free space while the disk is full, or while the pool has more files than it needs.
-const RETRY: Duration = Duration::from_millis(200);
+/// The interval at which the thread checks the free space while the disk is full, or while the pool has or wants optional files.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The log counts as growing slowly if its previous segment was active for longer than this.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 
-/// The background work, done in rounds. A thread runs them in production, and tests call `LogDb::prepare`.
+/// The background work, done in rounds, which the code calls *turns*. A thread runs them in production. Tests call `LogDb::prepare`.
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
@@ -55,11 +59,11 @@ impl Background {
     pub(crate) fn run(&mut self) {
         let reserve = &Arc::clone(&self.shared).reserve;
         let mut has_warned = false;
-        let (mut last_active, mut since, mut is_slow) = (None, Instant::now(), false);
+        let (mut last_active, mut active_since, mut is_slow) = (None, Instant::now(), false);
         while !reserve.is_stopping() {
             let active = self.shared.state.lock().table.active().id;
             if last_active.replace(active) != Some(active) {
-                (is_slow, since) = (since.elapsed() > SLOW_SEGMENT, Instant::now());
+                (is_slow, active_since) = (active_since.elapsed() > SLOW_SEGMENT, Instant::now());
             }
             self.compactor.may_throttle = is_slow && reserve.has_space();
             let turn = self.turn();
@@ -68,12 +72,12 @@ impl Background {
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
-            // The warning is not repeated until the pool has had space again.
+            // The warning is not repeated until the disk has had space for the pool again.
             has_warned = turn.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
             match turn {
-                Ok(true) => {}
+                Ok(true) => {} // more work is ready
                 Ok(false) if self.pool_status == PoolStatus::Complete => reserve.wait(None),
-                Ok(false) | Err(_) => reserve.wait(Some(RETRY)),
+                Ok(false) | Err(_) => reserve.wait(Some(SPACE_CHECK_INTERVAL)),
             }
         }
     }

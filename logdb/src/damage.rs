@@ -1,13 +1,18 @@
-//! Finds all corrupt regions of a log. A walk reads the segments in order, and resumes at the next valid header after each region.
+//! Finds all corrupt regions of a write-ahead log.
+//!
+//! The log is a sequence of *segment* files, which hold *batches* with consecutive sequence numbers. A batch has a header, *items*
+//! that describe its changes to groups, and *blocks* of Raft entries. A *walk* reads the segments in order. After each corrupt region,
+//! it resumes at the next valid header.
 //!
 //! The result is the input of a *repair*, which an operator runs. A repair records each region as a *hole*, a part of the log that
 //! recovery skips from then on ([`crate::repair_file`]).
 //!
 //! ```text
-//! segment 5  | 7 batch | 8 ?????????? | 9 header, block damaged | 10 batch | zeros
-//!                        ▲ bytes up to the next header            ▲ only that block
-//! segment 6  | 11 ????? | 12 batch | torn
-//!                         ▲ the sequence numbers show how many batches are missing
+//! segment 5  | batch 7 | batch 8: corrupt header | batch 9: corrupt block | batch 10 | zeros
+//!                        ▲ all bytes up to the     ▲ only that block
+//!                          next header are lost      is lost
+//! segment 6  | corrupt bytes | batch 12 | torn batch
+//!              ▲ the sequence numbers show that only batch 11 is lost
 //! ```
 //! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. A valid header therefore
 //! always marks the start of a batch. Its field `synced_through` is the newest batch that was durable when it was written. All
@@ -30,7 +35,7 @@ pub(crate) struct DamagedRegion {
     pub(crate) damage: Damage,
 }
 
-/// The last readable batches that changed a group. A repair uses them to decide whether a lost batch can still affect that group.
+/// The last readable batches that changed one group. A repair uses them to decide whether a lost batch can still affect that group.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Evidence {
     /// The sequence number of the last batch that appended to the group, or 0 if there is none.
@@ -72,11 +77,13 @@ pub(crate) struct Findings {
     pub(crate) end: u64,
     pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
-    /// The sequence numbers of the batches with corrupt blocks, keyed by segment and offset.
+    /// The sequence numbers of the batches with corrupt blocks, keyed by the segment id and the offset of the batch.
     pub(crate) sequences: BTreeMap<(u64, u64), u64>,
 }
 
 impl<'a> Walk<'a> {
+    /// Prepares a walk: finds all valid headers, and derives from them the needed segments and the batches that were durable.
+    /// Fails if a needed segment is missing.
     pub(crate) fn new(
         scanner: &'a Scanner<'a>,
         earlier_repairs: &'a Repairs,
@@ -88,12 +95,14 @@ impl<'a> Walk<'a> {
             headers.append(&mut headers_of(&reader));
             reader.check_read()?;
         }
+        // Each header names the oldest segment that the log needed when the batch was written.
         let oldest = headers.iter().map(|seen| seen.header.oldest);
         let oldest = oldest
             .max()
             .unwrap_or_default()
             .max(earlier_repairs.oldest());
         let ids: Vec<_> = all.into_iter().filter(|id| *id >= oldest).collect();
+        // Segment ids are consecutive, and start at 1.
         for (id, expected) in ids.iter().zip(oldest.0.max(1)..) {
             if id.0 != expected && !headers.is_empty() {
                 let segment = SegmentId(expected);
@@ -169,20 +178,22 @@ impl<'a> Walk<'a> {
             Ok(_) => Damage::new("batches before this one are missing"),
             Err(damage) => damage,
         };
+        // The expected batch is not here. The walk resumes at the first valid header from here on that is not older than that batch.
         let here = (segment, offset);
         let expected = self.last.map(|last| last + 1);
         let next = self.headers.iter().find(|seen| {
             (seen.segment, seen.offset) >= here && Some(seen.header.sequence) >= expected
         });
         let next = next.copied();
-        // If no batch has been read yet, the first lost batch is the one with the next valid header, or the one before it.
+        // The first lost batch is the expected one. If the walk has passed no batch yet, it is derived from the next valid header:
+        // that header's own batch if the header is here, and otherwise the batch before it.
         let first_lost = expected.or_else(|| {
             let seen = next?;
             let is_here = (seen.segment, seen.offset) == here;
             Some(seen.header.sequence - u64::from(!is_here))
         });
         if first_lost.is_none_or(|first| first > self.durable_through) {
-            return Ok(None); // the end of the log, perhaps torn
+            return Ok(None); // no batch from here on is known to have been durable, so this is the end of the log, perhaps torn
         }
         let Some((loss, end)) = self.loss(reader, offset, &damage, next)? else {
             return Ok(None);
@@ -224,7 +235,8 @@ impl<'a> Walk<'a> {
             header,
         }) = next
         else {
-            // No valid header follows. Only an earlier repair shows that more batches existed.
+            // No valid header follows, so only an earlier repair can have raised `durable_through` this far. The rest of the segment
+            // is lost, with all batches up to that one.
             let first_sequence = self.last.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -234,7 +246,7 @@ impl<'a> Walk<'a> {
             return Ok(Some((loss, length)));
         };
         let first_sequence = self.last.map_or(header.sequence, |last| last + 1);
-        let bytes = |end, next_sequence| {
+        let lost_bytes = |end, next_sequence| {
             let loss = Loss::Bytes {
                 end,
                 first_sequence,
@@ -246,7 +258,9 @@ impl<'a> Walk<'a> {
             let batch_end = (offset + header.padded_bytes()).min(length);
             return match (next_offset == offset, header.sequence == first_sequence) {
                 // The header at `offset` is valid and in sequence, but the batch's items are corrupt. The whole batch is lost.
-                (true, true) if damage.blocks.is_empty() => bytes(batch_end, first_sequence + 1),
+                (true, true) if damage.blocks.is_empty() => {
+                    lost_bytes(batch_end, first_sequence + 1)
+                }
                 // Only some blocks of entries in this batch are corrupt.
                 (true, true) => {
                     let mut offsets = damage.blocks.clone();
@@ -265,20 +279,23 @@ impl<'a> Walk<'a> {
                     groups: damage.groups.clone(),
                 }),
                 // All bytes up to the next valid header are lost.
-                (false, _) => bytes(next_offset, header.sequence),
+                (false, _) => lost_bytes(next_offset, header.sequence),
             };
         }
+        // The next valid header is in a later segment.
         let starts_next_segment = next_segment == segment.next() && next_offset == 0;
         if offset > 0 && (!starts_next_segment || header.sequence == first_sequence) {
             // The segment ends here. Any missing batches are attributed to the start of the next segment.
             return Ok(None);
         }
+        // The rest of this segment is lost. If the next segment starts with a valid header, all missing batches were here. Otherwise
+        // this hole gets an empty range of batches, and a later hole accounts for them.
         let next_sequence = if starts_next_segment {
             header.sequence
         } else {
             first_sequence
         };
-        bytes(length, next_sequence)
+        lost_bytes(length, next_sequence)
     }
 }
 

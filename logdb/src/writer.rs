@@ -1,7 +1,9 @@
-//! The writer, which implements group commit: it makes one pending batch durable at a time, and then notifies the log's observer.
+//! The writer of the write-ahead log, which implements group commit. Appends collect in *pending batches*. The writer makes one batch
+//! durable at a time, at the end of the *active segment*, which is the log's newest file. It then notifies the log's *observer*, which
+//! is the Raft engine.
 //!
 //! ```text
-//! appends ─▶ pending batch ─▶ take ─▶ write ─▶ sync ─▶ durable, observers ─▶ …
+//! appends ─▶ pending batch ─▶ take ─▶ write ─▶ sync ─▶ notify the observer ─▶ …
 //!            the next batch fills while this one is in flight, and no timer delays it
 //! ```
 //! Invariants:
@@ -11,6 +13,9 @@
 //!   2. the next sync succeeds;
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
+//!
+//! Recovery discards a corrupt last batch as a torn write. Only the header of a later batch *proves* that a batch was durable, so that
+//! recovery reports its corruption instead. The log's *tail is unproven* while its last batch has content.
 
 use std::io;
 use std::sync::Arc;
@@ -32,9 +37,9 @@ use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 use crate::zeroing::Zeroing;
 
-/// The bytes written between two checks of the free space. Each check also triggers compaction.
+/// The maximum bytes written between two checks of the free space. Each check also triggers compaction, which frees old segments.
 const CHECK_BYTES: u64 = 1 << 20;
-/// After a batch up to this size, a writer with no pending batch lets the observer do brief work on the writer's thread.
+/// After a batch up to this size, an otherwise idle writer lets the observer handle the notification on the writer's thread.
 const SMALL_BATCH_BYTES: u64 = 32 << 10;
 /// From this size on, the time to write a batch depends more on its bytes than on its sync.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
@@ -43,10 +48,10 @@ const QUEUED_BATCHES: u64 = 8;
 
 /// The state that all threads and handles of one log share.
 pub(crate) struct Shared {
-    /// The log's state, behind a lock that also decides which thread runs the writer.
+    /// The log's in-memory state. [`Handoff`] is a lock that also decides which thread runs the writer.
     pub(crate) state: Handoff<State>,
     pub(crate) observer: Mutex<Option<Arc<dyn LogObserver>>>,
-    /// Prepares the next segment files, and tracks the free disk space.
+    /// The reserve of preallocated files for the next segments. It also tracks the free disk space.
     pub(crate) reserve: Reserve,
     pub(crate) options: Options,
     /// The log's random id.
@@ -61,8 +66,8 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Updates `is_behind`. The caller holds the state's lock. Blocks that compaction moves are not counted, because
-    /// the log's own maintenance must not cause appends to be refused.
+    /// Updates `is_behind`. The caller holds the state's lock. The entries that compaction copies out of old segments are not counted,
+    /// because the log's own maintenance must not cause appends to be refused.
     pub(crate) fn update_is_behind(&self, state: &State) {
         let bytes = state.pending.iter().map(PendingBatch::appended_bytes);
         let bytes: u64 = bytes.sum();
@@ -71,8 +76,10 @@ impl Shared {
     }
 }
 
-/// Writes the log's batches, one in each *turn*. In production, the log's thread or a caller that waits for its own append runs
-/// the turns. After [`LogDb::open_on`](crate::LogDb::open_on), the caller runs them.
+/// Writes the log's batches. One attempt to write a batch is a *turn*, and [`Turn`] is its outcome.
+///
+/// Normally the log's own thread runs the turns, or a thread that waits for its own append does.
+/// [`LogDb::open_on`](crate::LogDb::open_on) starts no thread, so its caller must drive the writer by calling [`Self::turn`].
 pub struct Writer {
     shared: Arc<Shared>,
     /// The bytes that remain to be written until the next check of the free space.
@@ -82,7 +89,7 @@ pub struct Writer {
     index_file: Option<IndexFile>,
     /// Writes zeroes ahead of the log's end, which makes small batches faster.
     zeroing: Zeroing,
-    /// The last batch's vectors, for reuse. The next `commit` returns them to the state, which saves taking the lock once more.
+    /// The last batch's vectors, for reuse. They go back to the state when the next batch is taken, which saves locking it once more.
     spare_vectors: SpareVectors,
 }
 
@@ -117,7 +124,7 @@ impl Writer {
             self.shared.reserve.refresh_space();
             return Turn::Full;
         }
-        self.commit()
+        self.write_oldest_batch()
     }
 
     /// Completes a clean shutdown once no batch is pending: calls [`Self::prove_tail`], and records the end of the
@@ -141,9 +148,9 @@ impl Writer {
         }
     }
 
-    /// Writes an empty batch after the newest one, if that one has content. Recovery discards a corrupt last batch as a torn write.
-    /// The empty batch proves that its predecessor was durable, so recovery reports corruption there instead. Without it, an idle
-    /// node could silently lose its last vote.
+    /// Writes an empty batch after the newest one, if that one has content. The empty batch proves that its predecessor was durable,
+    /// so recovery reports corruption there instead of discarding it as a torn write. Without this proof, an idle node could silently
+    /// lose its last vote.
     ///
     /// The log's own thread does this at a clean shutdown and after one idle second, so only a caller that drives the
     /// writer needs it.
@@ -153,13 +160,14 @@ impl Writer {
             if !state.is_tail_unproven {
                 return;
             }
-            state.make_pending(0, u64::MAX); // starts an empty batch, unless a pending one still accepts appends
+            // Starts an empty batch, unless a pending one still accepts appends. The arguments mean: no bytes to add, no size limit.
+            state.make_pending(0, u64::MAX);
         }
         self.turn();
     }
 
     /// Writes the oldest pending batch, which must fit into the active segment.
-    fn commit(&mut self) -> Turn {
+    fn write_oldest_batch(&mut self) -> Turn {
         let (batch, header, bytes, file, offset) = {
             let mut state = self.shared.state.lock();
             let mut batch = state.pending.pop_front().expect("nobody else takes one");
@@ -216,7 +224,7 @@ impl Writer {
         }
     }
 
-    /// Rolls to the next segment if `bytes` do not fit into the active one.
+    /// Switches to the next segment if the batch with this `sequence` number and size (`bytes`) does not fit into the active one.
     fn roll_if_full(&mut self, bytes: u64, sequence: u64) -> io::Result<()> {
         let (full, full_bytes) = {
             let state = self.shared.state.lock();
@@ -253,7 +261,9 @@ impl Writer {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
-            // A segment may be freed only after two durable headers have declared it unneeded, so the last two values are kept.
+            // `oldest_published` comes from the newest durable header, and `oldest_confirmed` from the one before it. Only segments
+            // before `oldest_confirmed` are freed. Recovery may discard the newest batch as torn, and then needs every segment that
+            // the previous header requires.
             state.oldest_confirmed = std::mem::replace(&mut state.oldest_published, oldest);
             state.is_tail_unproven = batch.has_items();
             self.shared.update_is_behind(&state);
@@ -270,7 +280,8 @@ impl Writer {
         self.shared.state.advance(batch.sequence); // wakes the callers that wait for this batch
         let observer = self.shared.observer.lock().clone();
         if let Some(observer) = observer {
-            // A shard is one of the engine's event loops, and the ticket identifies its append.
+            // A shard is one of the engine's event loops, and the ticket identifies its append. Both calls report that append as
+            // durable. `run_durable` also allows the observer to do brief work on this thread, so it is used only if no batch waits.
             for (shard, ticket) in &batch.acks {
                 if bytes <= SMALL_BATCH_BYTES && self.shared.state.lock().pending.is_empty() {
                     observer.run_durable(*shard, *ticket);
@@ -281,6 +292,7 @@ impl Writer {
         }
     }
 
+    /// Fences the log after a failed write or sync, and notifies the waiting callers and the observer.
     fn fence(&self, error: io::Error) -> Turn {
         tracing::error!(%error, "a log write or sync failed: the log is fenced");
         let error = Arc::new(error);
@@ -297,6 +309,7 @@ impl Writer {
     }
 }
 
+/// The interface through which [`Handoff`] runs the writer. `turn` and `finish` call the inherent methods of the same names.
 impl Turns for Writer {
     fn turn(&mut self) -> Turn {
         self.turn()

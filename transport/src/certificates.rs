@@ -3,7 +3,9 @@
 //! The files are read every two seconds. Changed files that are valid are used from the next handshake on. Invalid files are
 //! logged, and the previous contents stay in use. The code calls such a reload a *renewal*.
 //!
-//! One invalid file does not block the others: a new revocation list is used despite an invalid key, and the reverse.
+//! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
+//! revocation lists (CRLs). One invalid file does not block the others. For example, a new CRL is used although the key file is
+//! invalid, and a new key is used although the CRL file is invalid.
 //!
 //! A handshake never reads a file. The task that owns a connection verifies its peer again after each renewal
 //! ([`Renewed::subscribe`]).
@@ -57,7 +59,8 @@ impl PemFile {
         std::fs::read(&self.path).map_err(|source| self.error(source))
     }
 
-    /// Reads the file and removes UTF-8 byte order marks. A mark would hide the next PEM section, also in concatenated files.
+    /// Reads the file and removes all UTF-8 byte order marks. A mark would hide the PEM section that follows it. Concatenated files
+    /// can have marks in the middle.
     pub fn read_pem(&self) -> Result<Vec<u8>, CertificateError> {
         let bytes = self.read()?;
         Ok(match str::from_utf8(&bytes) {
@@ -107,7 +110,8 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// Rejects a new revocation file that omits a list in use, or has an older version of one. Either would undo revocations.
+    /// Compares the `new` contents of this CRL file with those in use (`used`). Fails if they omit the list of a CA that is still in
+    /// `authorities`, or have an older version of a list. Either would undo revocations.
     fn check_not_older(
         &self,
         new: &[u8],
@@ -133,7 +137,7 @@ impl PemFile {
         Ok(())
     }
 
-    /// Reads the certificate authorities (CAs) in the file. Fails if there is none.
+    /// Reads the CAs in the file. Fails if there is none.
     pub fn authorities(&self) -> Result<Authorities, CertificateError> {
         self.parse_authorities(&self.read_pem()?)
     }
@@ -190,7 +194,7 @@ pub struct CertificateFiles {
     pub key: PemFile,
     /// The certificate authorities (CAs) of remote endpoints. If this is set, a remote endpoint must present a certificate.
     pub authority: Option<PemFile>,
-    /// Certificate revocation lists, at most one for each CA. A list stays in force after its next update is due.
+    /// The CRLs, at most one for each CA. A list stays in force even when its `nextUpdate` time has passed.
     pub crl: Option<PemFile>,
 }
 
@@ -261,7 +265,8 @@ impl CertificateFiles {
         self.read_with(self.read_crl()?)
     }
 
-    /// Returns the contents of the CA file if it adds no CA to those in use. The removal of a CA must not wait for other files.
+    /// Returns the contents of the CA file if it adds no CA to those in use. Such a file is adopted even while another file is
+    /// invalid, because the removal of a CA must not wait.
     fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
         let new = self.authority.as_ref()?.read_pem().ok()?;
         self.adds_no_authority(&new, used).then_some(new)
@@ -274,6 +279,7 @@ impl CertificateFiles {
         both.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
     }
 
+    /// Parses and validates `contents`. `list` tells where their revocation lists come from.
     fn parse(
         &self,
         contents: &Contents,
@@ -291,7 +297,7 @@ impl CertificateFiles {
         if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
             let trusted = file.parse_authorities(pem)?;
             let roots = authorities.insert(Arc::clone(&trusted.roots));
-            // A file with only the lists of other CAs would undo every revocation.
+            // A CRL file that has only lists of untrusted CAs would undo every revocation.
             let has_trusted_list = roots.roots.iter().any(|root| has_list_of(&lists, root));
             if let Some(crl) = self
                 .crl
@@ -320,12 +326,12 @@ impl CertificateFiles {
     }
 }
 
-/// The origin of the revocation list in a reload.
+/// The origin of the revocation lists in a reload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CrlSource {
-    /// The list was just read from its file. The file must have a list of a trusted CA.
+    /// The lists were just read from their file. At least one must be from a trusted CA.
     File,
-    /// The list is already in use. It may remain after its CA is removed.
+    /// The lists are already in use. They stay valid even if this reload removes their CAs.
     InUse,
 }
 
@@ -344,7 +350,8 @@ pub struct Renewed<T> {
 struct State<T> {
     /// The names of the files that were unusable at the last reload. Each failure is logged once.
     unusable_files: BTreeSet<&'static str>,
-    /// The contents in use. Different contents are retried at each reload, because a certificate may not be valid yet.
+    /// The contents in use. Rejected contents are not remembered. They are tried again at each reload, because a certificate may have
+    /// been rejected only for not being valid yet.
     used: Contents,
     current: T,
     /// The leaf certificate in `current`, as DER.

@@ -1,4 +1,7 @@
 //! The transport's settings and limits, with their defaults.
+//!
+//! Each pair of nodes shares one connection, on which Raft messages travel in batches called *frames*. The node with the lower id
+//! dials. If that node does not know the other's address, the other node sends it in an *introduction* ([`crate::introduce`]).
 
 mod snapshots;
 
@@ -28,8 +31,9 @@ pub struct Config {
     pub port: u16,
     /// How peers must authenticate; default none.
     pub authentication: Authentication,
-    /// Whether this node may listen on a non-loopback address without certificates; default false. Any client that reaches
-    /// the port is then trusted. With a secret, an attacker on the network path can still take a connection over.
+    /// Whether this node may listen on a non-loopback address without certificates; default false. That is unsafe: without
+    /// authentication, any client that reaches the port is trusted. With a shared secret, an attacker on the network path can still
+    /// take over a connection.
     pub is_exposed: bool,
     /// Nodes that are refused even with valid credentials; default none. [`crate::TcpTransport::set_refused_nodes`]
     /// replaces the list.
@@ -45,8 +49,9 @@ pub struct Config {
     pub client_address: Option<PeerAddress>,
     /// The maximum bytes of appends and forwarded proposals that are queued for one peer; default 64 MiB. More are dropped.
     pub queue_bytes: usize,
-    /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are
-    /// dropped, except for one message per group that wakes an idle replica, because Raft does not resend that one.
+    /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are dropped.
+    /// The exception is the message that makes an idle replica resume its election timer, because that message is never resent.
+    /// One of those is still accepted for each group.
     pub control_queue_bytes: usize,
     /// The target size of a frame in bytes; default 1 MiB. A larger message gets a frame of its own, up to the limits in
     /// [`crate::frame`].
@@ -56,25 +61,26 @@ pub struct Config {
     pub receive_bytes: usize,
     /// The timeout for connecting to a peer and completing the handshake; default 10 s.
     pub handshake_timeout: Duration,
-    /// The interval of pings (empty frames) on an idle connection; default 1 s. From protocol 2.8 on, it is at most 200 ms.
+    /// The interval of pings (empty frames) on an idle connection; default 1 s. If the peer speaks protocol version 2.8 or later,
+    /// the interval is capped at 200 ms.
     pub ping_period: Duration,
     /// A connection is closed when nothing has arrived for this long; default 3 s. It must be at least three ping periods.
     pub silence_timeout: Duration,
-    /// The first delay after a failed connection; default 20 ms. It doubles up to `backoff_max`, and half of it is random.
+    /// The delay before the first retry of a failed connection; default 20 ms. It doubles with each failure, up to `backoff_max`.
+    /// Half of each delay is random jitter.
     pub backoff_min: Duration,
     /// The maximum delay between two connection attempts; default 2 s.
     pub backoff_max: Duration,
-    /// The maximum number of concurrent incoming handshakes; default 64. Source addresses share them ([`crate::pending`]).
+    /// The maximum number of concurrent incoming handshakes; default 64. At the limit, a new connection evicts the oldest one of the
+    /// source address that has the most ([`crate::pending`]).
     pub pending_handshakes: usize,
     /// How long a node waits for a peer with a lower id to dial, before it sends that peer an introduction; default 200 ms.
-    ///
-    /// In each pair of nodes, the lower id dials. An introduction gives it the address of the higher id.
     ///
     /// The default covers the peer's first retries (after 20, 40 and 80 ms), so a short interruption needs no introduction. It
     /// is also too short to delay a joining node noticeably. An unnecessary introduction is harmless.
     pub introduce_after: Duration,
     /// The maximum number of peers that are known only from an introduction; default 1,024. More are refused, until one of
-    /// them is passed to `set_peer` or turns out to be unreachable.
+    /// them turns out to be unreachable, or the application supplies its address with `set_peer`.
     pub introduced_peers: usize,
     /// The maximum number of connected peers without a known address, such as nodes that are in none of this node's groups;
     /// default 256. More are refused.

@@ -1,4 +1,5 @@
-//! Runs a connection for Raft messages: reads and writes frames until it fails, or until a newer connection replaces it.
+//! Runs the connection that carries the Raft messages between this node and one peer. It reads and writes frames until it fails, or
+//! until a newer connection replaces it. A *frame* is a batch of messages with one header. An empty frame is a *ping*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,13 +26,14 @@ use crate::woken::when_woken;
 const READ_BYTES: usize = 64 << 10;
 /// The receive buffer grows by at most this much ahead of what has arrived.
 const READ_AHEAD_BYTES: usize = 256 << 10;
-/// The time limit for writing one frame, as a multiple of the silence timeout. The limit for reading one is twice as long.
+/// The time limit for writing one frame, as a multiple of the setting `silence_timeout`. The limit for reading one is twice that.
 const FRAME_TIMEOUTS: u32 = 4;
 
 /// Exchanges messages until the connection ends, and then reports the end to `link`.
 ///
-/// A link is the state for one peer, and outlives its connections. `generation` numbers them. `peer` holds the peer's data from the
-/// handshake.
+/// A link is this node's state for one peer, and outlives its connections. `generation` is this connection's number within the link.
+/// `peer` holds what the peer has sent in the handshake: its minor protocol version, and its *incarnation* (the id of its data
+/// directory). `chain` is the peer's certificate chain.
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     let Stream {
         reader,
@@ -46,7 +48,9 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     } else {
         common.config.ping_period
     };
-    // These events are rare compared with reads. `when_woken` keeps each read from polling them.
+    // Besides the writer, three events end the connection: the peer is banned or its certificate becomes invalid, the cluster records
+    // another incarnation for it, or a newer connection replaces this one.
+    // These futures wake rarely compared with reads. `when_woken` keeps each read from polling them.
     let other_tasks = async {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
@@ -78,6 +82,7 @@ async fn write_frames(
     let shared = Arc::new(Mutex::new(FrameWriter::new(
         writer, frames, bytes, heartbeats,
     )));
+    // Threads that send a message may also write to the connection directly, so the writer is shared.
     link.set_frame_writer(generation, &shared);
     let mut ping_at = Instant::now() + ping_period;
     loop {
@@ -89,7 +94,7 @@ async fn write_frames(
             );
             flushed.await.map_err(|_| Error::Silent)??;
             match link.take_items(generation, &mut frame_writer.items)? {
-                None => {} // messages were taken
+                None => {} // messages were taken, and `put` encodes them as the next frame
                 // The queue is empty. `filled` is notified when it gets a message.
                 Some(filled) if Instant::now() < ping_at => break filled,
                 Some(_) => link.on_idle(), // a ping is due, which `put` encodes for an empty list
@@ -98,13 +103,13 @@ async fn write_frames(
             ping_at = Instant::now() + ping_period;
         };
         drop(frame_writer);
-        // The task sleeps until a message is queued, a deferred message is due, or a ping is due.
+        // The task sleeps until a message is queued, a message that was held back for batching is due, or a ping is due.
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
         timeout_at(deadline, filled.notified()).await.ok();
     }
 }
 
-/// Reads frames and delivers their messages. `incarnation` is the id of the peer's data directory.
+/// Reads frames and delivers their messages. Partly received frames are charged to `receiving`, the memory budget of all connections.
 async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Result<(), Error> {
     let Common {
         config,
@@ -120,6 +125,7 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         let header = buffer.split_to(HEADER_BYTES);
         let header = header.first_chunk().expect("filled to this length");
         let header = frame::decode_header(header)?;
+        // The body has two sections: the messages ("meta"), and the blocks of log entries that they carry.
         let body_bytes = header.meta_bytes + header.block_bytes;
         if buffer.len() < body_bytes {
             let filling = fill(&mut reader, &mut buffer, body_bytes, silence, receiving);
@@ -137,7 +143,8 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
     }
 }
 
-/// Decodes a frame and passes its messages to the observer. Their sender and receiver are the two ends of the connection.
+/// Decodes a frame and passes its messages to the observer, which is the Raft engine. The messages name no sender or receiver on
+/// the wire, because those are the two ends of the connection.
 fn deliver(link: &Link, incarnation: u64, header: frame::Header, body: Bytes) -> Result<(), Error> {
     let (from, to) = (link.node, link.common.config.node);
     let envelope = |item: Item| Envelope {
@@ -175,7 +182,9 @@ pub(crate) async fn fill(
             charges.push(budget.take(READ_AHEAD_BYTES).ok_or(Error::Overloaded)?);
         }
         let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
-        // A short read also gets space for the frames after it. A long frame gets none, because growing would copy that frame.
+        // A nearly empty buffer is also given space for the following frames, so that one read can take several. To save allocations,
+        // that space is renewed only when less than a quarter of it is left. A buffer that already holds `READ_BYTES` gets no extra
+        // space, because growing it would copy a long frame.
         let following = READ_BYTES.saturating_sub(buffer.len());
         if buffer.capacity() - buffer.len() < missing.max(following / 4) {
             buffer.reserve(missing.max(following));

@@ -1,24 +1,26 @@
 //! Finds a node's peers after a start, when any of them may have a new address.
 //!
 //! This applies to a node that is registered in a cluster. Such a node has a *roster*, which lists each node id of the cluster with
-//! its incarnation (the id of its data directory).
+//! its incarnation (the id of its data directory). It also has an [address book](crate::address_book), with the last known address of
+//! each node.
 //!
-//! The node *visits* each address at which a peer might listen: it sends one request to whichever node is there. The receiving
-//! transport responds itself, without its application ([`crate::inquiry`]):
+//! The node *visits* each address at which a peer might listen: it sends one request ([`crate::inquiry`]) to whichever node is there.
+//! The transport of that node responds, and does not pass the request to its application:
 //!
 //! ```text
 //! request   TAG | the caller's address
 //! response  TAG | the responder's address | for each node in its address book: u32 id | address
 //! ```
-//! [`crate::introduce`] defines the encoding of an address. Each end records only the other end's own address in its
-//! [address book](crate::address_book), and only if the roster lists that node with its incarnation. The address of a third node
-//! may be outdated, so it is only used for another visit.
+//! [`crate::introduce`] defines the encoding of an address. Each end adds only the other end's own address to its address book, and
+//! only if the roster lists that node with its incarnation. The address of a third node may be outdated, so it is only used for
+//! another visit.
 //!
 //! Discovery needs no quorum. Otherwise it could deadlock: 1. all nodes move; 2. their new addresses must be committed to a Raft
 //! log; 3. the commit needs connections to those addresses.
 //!
-//! The visits repeat, at intervals that grow to 8 s, until the node has reached each peer in its address book.
-//! The first round tries the addresses in that book. Later rounds also try the given seeds, and this node's own former address.
+//! The visits repeat in rounds, at intervals that grow to 8 s, until the node has reached each peer in its address book. The first
+//! round tries the addresses in that book. Later rounds also try the *seeds*: further addresses that the caller supplies, and this
+//! node's own former address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,7 +39,8 @@ use crate::handshake::{self, to_dialable};
 use crate::link::Common;
 use crate::{inquiry, introduce};
 
-/// The prefix of a visit. No protobuf message begins with a zero byte, so an older version treats the request as unknown.
+/// The prefix of a visit's request and response. The application's requests are protobuf messages, which never begin with a zero
+/// byte. An older release passes the request to its application, which therefore treats it as unknown.
 pub(crate) const TAG: &[u8] = b"\0addresses";
 /// The minimum and the maximum interval between two rounds of visits.
 const RETRY_INTERVALS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
@@ -74,7 +77,7 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
                 if interval > RETRY_INTERVALS[0] {
                     addresses.extend(seeds.iter().cloned());
                 }
-                tried = vec![common.own.clone()];
+                tried = vec![common.own.clone()]; // this node's own address counts as tried, so that it is never visited
                 (due, interval) = (Instant::now() + interval, (2 * interval).min(RETRY_INTERVALS[1]));
             }
             Some(ended) = visits.join_next() => {
@@ -105,6 +108,7 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     let (mut stream, node, peer) = handshake::connect_to_any(common, address).await?;
     let response = inquiry::exchange(&mut stream, &own_address_message(common)).await?;
     let (mut address, mut others) = (address.clone(), BTreeMap::new());
+    // A response without the tag comes from an older release. It only shows that the node is at the visited address.
     if let Some(mut rest) = response.strip_prefix(TAG) {
         // `to_dialable` fills in an empty host with the connection's remote IP address.
         address = to_dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
@@ -126,7 +130,7 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     })
 }
 
-/// Returns the response to a visit. `request` holds the bytes after the tag.
+/// Returns the response to a visit from `node`, whose connection comes from `remote`. `request` holds the bytes after the tag.
 pub(crate) async fn respond(
     common: &Common,
     (node, incarnation): (NodeId, u64),

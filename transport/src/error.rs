@@ -36,12 +36,12 @@ pub enum Error {
     /// The TLS negotiation failed, or one end does not trust the other's certificate.
     #[error("TLS: {}{}", .0, advice(.0))]
     Tls(TlsError),
-    /// The certificate has a trusted issuer, but does not name the expected node.
+    /// The peer's certificate has a trusted issuer, but does not name the expected node.
     #[error(
         "the certificate is for {found} and not for {expected}, which has to be among its alternative names as a URI"
     )]
     Identity { expected: String, found: String },
-    /// The certificate has a trusted issuer, but does not name the expected host or an allowed name.
+    /// The peer's certificate has a trusted issuer, but lacks the expected host name, or a name that the configuration allows.
     #[error("the certificate is for {found} and not for {expected}")]
     Host { expected: String, found: String },
     /// The two ends do not have the same cluster secret.
@@ -83,12 +83,12 @@ pub enum Error {
     /// The node is on the list of refused nodes.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
-    /// The cluster's metadata binds each node id to one data directory, and the peer does not match that record. See
+    /// The peer does not match the cluster's list of nodes, which binds each node id to one data directory. See
     /// [`multiraft_engine::enrolment`].
     #[error(transparent)]
     NotAdmitted(#[from] multiraft_engine::enrolment::NotAdmitted),
-    /// Another process is connected with this node id. This also happens briefly after a power loss, because the former process
-    /// counts as connected until its connection times out.
+    /// Another process is already connected with the given node id. This also happens briefly when a node restarts after a power
+    /// loss, because its former process counts as connected until that connection times out.
     #[error(
         "another process is connected as node {0}: if this lasts, its id or its data directory was copied; stop the copy"
     )]
@@ -96,10 +96,10 @@ pub enum Error {
     /// The memory budget for partly received frames is exhausted; see [`crate::Config::receive_bytes`].
     #[error("unfinished frames of peers take all the memory that is set aside for them")]
     Overloaded,
-    /// The connection was refused for the given reason. If the peer refused it, the peer's log has the details.
+    /// This node or the peer has refused the connection, for the given reason. If it was the peer, the peer's log has the details.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),
-    /// The receiver of a snapshot has no free slot at the moment.
+    /// The peer cannot accept a snapshot now, because it is already receiving as many as it allows.
     #[error("the peer is busy with other snapshots")]
     Busy,
     /// A newer connection has replaced this one.

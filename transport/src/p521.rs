@@ -16,8 +16,10 @@ use tokio_rustls::rustls::pki_types::{
 use tokio_rustls::rustls::sign::{Signer, SigningKey, public_key_to_spki};
 use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureScheme};
 
+/// The TLS signature scheme with which a P-521 key signs a handshake.
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
-/// The P-521 verification algorithms. [`SCHEME`] uses the first one, but a CA may sign a certificate with any of them.
+/// The P-521 verification algorithms. A TLS 1.3 handshake uses only the first one, but a CA may sign a certificate with any of them.
+/// [`PROVIDER`] selects them by position.
 static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] = [
     &P521Verifier::Sha512,
     &P521Verifier::Sha384,
@@ -43,6 +45,7 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         (scheme, &*[original, added].concat().leak())
     });
     let mapping: Vec<_> = mapping.chain([(SCHEME, &ALGORITHMS[..1])]).collect();
+    // rustls needs `'static` references. The leaks happen once in a process.
     Arc::new(CryptoProvider {
         signature_verification_algorithms: WebPkiSupportedAlgorithms {
             all: [all, &ALGORITHMS[..]].concat().leak(),

@@ -6,13 +6,13 @@ use parking_lot::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Holds the time at which a message was last logged, and the number of its occurrences since.
+/// The rate limit of one log message. It holds the time at which the message was last logged, and the number of occurrences since.
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<(Option<Instant>, u64)>);
 
 impl Throttle {
     /// Counts one occurrence. Returns `None` if the message must be suppressed, and otherwise the number of occurrences since it
-    /// was last logged.
+    /// was last logged, including this one.
     pub fn pass(&self) -> Option<u64> {
         self.pass_at(Instant::now())
     }

@@ -18,13 +18,15 @@ use crate::node::Node;
 /// The maximum number of sessions in a group. A further session evicts the least recently used one.
 pub const MOST_SESSIONS: usize = 10_000;
 
-/// The prefix of session commands and of snapshots with sessions. In a command, `BEGIN` or `CALL` follows it.
+/// The prefix of session commands, and of snapshots that include sessions.
 const MAGIC: [u8; 8] = *b"\xffmrOnce\xff";
+/// After [`MAGIC`], marks a command that begins a session.
 const BEGIN: u8 = 0;
+/// After [`MAGIC`], marks a command of a session. The session's id, the sequence number and the application's command follow.
 const CALL: u8 = 1;
 
-/// Wraps a [`State`] with client sessions, which deduplicate retried commands. Its outputs must be bytes, because snapshots
-/// include them.
+/// Wraps a [`State`], the application's state machine, with client sessions, which deduplicate retried commands. The outputs of the
+/// wrapped state must be bytes, because snapshots include each session's last output.
 ///
 /// A command without a session still takes effect each time it is sent. An existing group can therefore adopt sessions, but all
 /// its nodes must use `Once` before the first session begins.
@@ -47,7 +49,7 @@ struct SessionRecord {
     output: Vec<u8>,
 }
 
-/// The response that [`Once`] gives to a command.
+/// The result of applying a command to a [`Once`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
     /// A session with this id has begun.
@@ -56,7 +58,7 @@ pub enum Told {
     Output(Vec<u8>),
     /// A later command of the session has been applied. This command either never took effect, or its output was discarded.
     Overtaken,
-    /// The session has expired or never existed, so the command was not applied.
+    /// The session was evicted or never existed, so the command was not applied.
     Forgotten,
     /// The command has the prefix of a session command, but cannot be decoded.
     Malformed,
@@ -69,13 +71,13 @@ impl<S> Once<S> {
     }
 
     /// Advances the logical clock, and returns its new value.
-    fn tick(&mut self) -> u64 {
+    fn advance_clock(&mut self) -> u64 {
         self.clock += 1;
         self.clock
     }
 
     fn begin(&mut self) -> Told {
-        let id = self.tick();
+        let id = self.advance_clock();
         let record = SessionRecord {
             last_used: id,
             sequence: 0,
@@ -96,7 +98,7 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
     /// Applies a session's command unless it is a duplicate. `command` starts with the session's id and the sequence number.
     fn call(&mut self, mut command: &[u8]) -> Result<Told, TryGetError> {
         let (id, sequence) = (command.try_get_u64_le()?, command.try_get_u64_le()?);
-        let now = self.tick();
+        let now = self.advance_clock();
         let Some(record) = self.sessions.get_mut(&id) else {
             return Ok(Told::Forgotten);
         };
@@ -114,7 +116,7 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
     }
 
     /// Decodes a snapshot that `save` has written. Returns `None` or an error if it is invalid.
-    fn read(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
+    fn decode_snapshot(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
         let Some(sessions) = saved.strip_prefix(&MAGIC) else {
             let state = S::load(saved); // a snapshot from before the state had sessions
             return Ok(state.map(|state| Self {
@@ -183,7 +185,7 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
     }
 
     fn load(saved: &[u8]) -> Option<Self> {
-        Self::read(saved).ok().flatten()
+        Self::decode_snapshot(saved).ok().flatten()
     }
 }
 
@@ -191,7 +193,7 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// The session has expired, because newer sessions have evicted it. The command had no effect, unless an earlier attempt did.
+    /// Newer sessions have evicted this session. The command had no effect, unless an earlier attempt to send it had one.
     #[error(
         "the session is not known any more: begin another one; a command that was sent before may have taken effect"
     )]
@@ -291,7 +293,7 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
                 }
                 // Try again. The session makes a duplicate harmless.
                 Err(ProposeError::Unknown) if Instant::now() < deadline => {}
-                // The response has no output for this command.
+                // The proposal has returned no result, or a result without an output, such as `Told::Overtaken`.
                 Ok(_) => return Err(SessionError::Unknown(ProposeError::Unknown)),
                 Err(error @ (ProposeError::Unknown | ProposeError::Stopped)) => {
                     return Err(SessionError::Unknown(error));

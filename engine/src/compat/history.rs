@@ -1,13 +1,15 @@
-//! Encodes a summary of a replica's log, and carries it in a [`Membership`] as a [note](super::notes) that earlier releases skip.
+//! Encodes a summary of a replica's log, and carries it in a [`Membership`] as a [note](super::notes). A note is an optional field of
+//! the encoded membership, which earlier releases skip.
 //!
 //! Two logs can have different entries at the same index and term, for example if a group was created twice. Each leader therefore
 //! draws a random number for its term, called a **mark**. A [`HistorySummary`] has a replica's commit index and the marks of its
 //! recent terms (its **lineage**). [`crate::raft::extensions::lineage`] explains how replicas compare them.
 //!
-//! The summary must be sent in the `Removed` message, and stored in the group's metadata in the log. Both formats are released, and
-//! have a membership but no spare field. The summary is therefore attached to that membership, and is detached after decoding.
+//! The summary must be sent to peers, and stored in the group's metadata in the log. It is sent in `Message::Removed`, the message
+//! that reports a replica's membership. Earlier releases have fixed both encodings, and each has a membership but no spare field.
+//! The summary is therefore attached to that membership, and is detached after decoding.
 //!
-//! The note's text is hexadecimal numbers, separated by spaces: six for the summary's single values, then four for each mark.
+//! The note's text is hexadecimal numbers, separated by spaces: a head of six numbers, and then four for each mark.
 
 use std::hash::{Hash, Hasher};
 
@@ -54,7 +56,8 @@ impl AttachedSummary {
 }
 
 impl Membership {
-    /// Attaches a summary. It is kept in the `formats` field, because a new private field would break the API of `Membership`.
+    /// Attaches a summary. It is unrelated to `formats`, but is kept there because a new private field in `Membership` itself would
+    /// break the public API.
     pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
         self.formats.history_summary = AttachedSummary(Some(Box::new(summary)));
         self
@@ -82,7 +85,12 @@ impl Membership {
 impl HistorySummary {
     /// Returns the text of the note.
     pub(crate) fn encode(&self) -> String {
-        // `founding` identifies the log's first entry. `u64::MAX` stands for `None`.
+        // The head has six numbers:
+        // - the random number of the leader that wrote entry 1, or `u64::MAX` if it is unknown;
+        // - the index and the term of the last committed entry;
+        // - whether the sender leads;
+        // - the nonce of the request to which the summary responds;
+        // - the last index that the receiver has acknowledged to this leader.
         let head = [
             self.lineage.founding.map_or(u64::MAX, u64::from),
             self.commit.0.0,
@@ -91,7 +99,7 @@ impl HistorySummary {
             self.nonce,
             self.acknowledged.0,
         ];
-        // The newest marks come first, because release 0.4.0 reads only the first `RETAINED_MARKS`.
+        // Release 0.4.0 reads only the first `RETAINED_MARKS` marks, so the newest that many are written first. `decode` sorts them.
         let marks = &self.lineage.marks;
         let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
         let marks = newest.iter().chain(older).flat_map(|mark| {

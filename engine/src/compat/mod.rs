@@ -6,8 +6,8 @@
 //! | Module | Internal form | Released form |
 //! |---|---|---|
 //! | [`messages`] | [`Rpc`](crate::raft::rpc::Rpc) | [`Message`](crate::raft::message::Message) |
-//! | [`notes`] | Optional fields of a membership ("notes") | Duplicate member records, which earlier releases skip |
-//! | [`history`] | The summary of a log, with which peers detect diverged copies of a group | One of those notes |
+//! | [`notes`] | Optional fields of a membership (*notes*) | Extra records in the member list, which earlier releases skip |
+//! | [`history`] | The summary of a log, with which peers detect diverged copies of a group | A note in a membership |
 //! | [`withdrawal`] | The reason why an undamaged replica has stopped serving | A fixed text in a `GroupError` |
 //! | [`names`] | Crate-private functions with the usual Raft terms | Wrappers with the released names |
 //! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Re-exports directly below [`crate::raft`] |

@@ -1,4 +1,4 @@
-//! The released names of functions that the engine calls by other names.
+//! Public wrappers that keep the function names of earlier releases, after the engine has renamed those functions internally.
 //!
 //! Each wrapper only calls the crate-private function that has the logic. The wrappers exist for other crates, and the engine
 //! does not call them. A renamed type needs no wrapper: its public module re-exports it under the released name.
@@ -30,14 +30,15 @@ impl Group {
         self.may_count_as_member()
     }
 
-    /// Returns the number of ticks for which the replica stays quiesced if no other input arrives, or 0 if it needs each tick.
+    /// Returns the number of ticks for which the replica stays quiesced ([`Self::is_resting`]) if no other input arrives, or 0 if it
+    /// needs each tick.
     ///
     /// The caller may skip these ticks, and report them with [`Self::go_on_resting`].
     pub fn rest(&self) -> u32 {
         self.quiescent_ticks()
     }
 
-    /// Whether the replica is quiesced: a leader then sends no heartbeats, and a follower expects none.
+    /// Whether the replica is quiesced because its group is idle: a leader then sends no heartbeats, and a follower expects none.
     pub fn is_resting(&self) -> bool {
         self.is_quiesced()
     }
@@ -47,7 +48,8 @@ impl Group {
         self.advance_quiescence(left);
     }
 
-    /// Returns a wake-up message for each peer, for a node that stops serving while its connections stay open.
+    /// Returns a message for each peer that ends the peer's quiescence. A node sends them when it stops serving while its connections
+    /// stay open, because a quiesced peer would not notice the missing heartbeats.
     pub fn last_call(&self) -> Vec<Envelope> {
         self.wake_ups_before_stop()
     }
@@ -57,22 +59,24 @@ impl Group {
         self.requested_member()
     }
 
-    /// Whether the join is complete: this node is a member with this role and address, according to the applied membership.
+    /// Whether the join is complete: the applied membership lists this node with the role and address in `requested`.
     pub fn has_place(&self, requested: &Member) -> bool {
         self.is_member_as(requested)
     }
 
-    /// Whether this replica is the preferred leader, and should request the leadership.
+    /// Whether this replica should request the leadership: it is the group's preferred leader, does not lead, and has not
+    /// transferred the leadership away.
     pub fn misses_leadership(&self) -> bool {
         self.should_request_leadership()
     }
 
-    /// Clears the record of a leadership transfer, so that this replica may request the leadership again.
+    /// Forgets that this replica has transferred the leadership away, so that it may request the leadership again.
     pub fn forget_hand_over(&mut self) {
         self.clear_transfer_record();
     }
 
-    /// Returns the state that an operator must confirm for a quorum recovery on this replica.
+    /// Returns the index of this replica's membership, and its last log entry. An operator must confirm both before forcing the group
+    /// to continue from this replica without a quorum.
     pub fn seen(&self) -> RecoveryBasis {
         self.recovery_basis()
     }
@@ -82,7 +86,8 @@ impl Group {
         self.set_log_space(room);
     }
 
-    /// Returns the bytes queued for the state machine, and whether more committed entries fit into this group's own limit.
+    /// Returns the bytes of entries that are queued for the state machine, and whether more committed entries fit into the group's
+    /// limit for that queue.
     pub fn at_apply(&self) -> (usize, bool) {
         self.apply_backlog()
     }
@@ -99,7 +104,8 @@ impl Progress {
         self.on_ticks_skipped(ticks);
     }
 
-    /// Handles a response from a peer whose disk is full, and whose log matches up to `last`. Returns whether `matched` has risen.
+    /// Handles a response from a peer whose disk is full, and whose log matches up to `last`. Returns whether the peer's match index
+    /// has risen.
     pub fn on_no_room(&mut self, last: Index) -> bool {
         self.on_disk_full(last)
     }
@@ -109,24 +115,25 @@ impl Progress {
         self.is_reachable_and_holds(end)
     }
 
-    /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`.
+    /// Whether the peer's state machine needs no snapshot, and its log is at most `max_lag` entries behind `commit`.
     pub fn is_near(&self, commit: Index, max_lag: u64) -> bool {
         self.is_within_lag(commit, max_lag)
     }
 
-    /// Whether the peer may be sent entries. An empty append is not subject to this limit.
+    /// Whether the peer may be sent more entries, given the `window` of unacknowledged appends. An empty append is not limited.
     pub fn takes_entries(&self, window: Window) -> bool {
         self.can_send_entries(window)
     }
 
-    /// Schedules a message for the next time that the leader composes appends.
+    /// Schedules the `wanted` kind of append for this peer. It is sent the next time that the leader composes appends.
     pub fn want(&mut self, wanted: Wanted) {
         self.schedule(wanted);
     }
 }
 
 impl RaftLog {
-    /// Returns the size of the entries that were handed to the apply stage and are not applied yet, or 0 for a halted replica.
+    /// Returns the size of the entries that are queued for the state machine. Returns 0 if the replica has halted at an entry that it
+    /// cannot apply.
     pub fn at_apply_bytes(&self) -> usize {
         self.applying_bytes()
     }
@@ -153,7 +160,8 @@ impl ReadRounds {
 }
 
 impl<T> Mailbox<T> {
-    /// Does periodic maintenance: wakes the owner for items that were pushed quietly, and shrinks an empty mailbox after a burst.
+    /// Does periodic maintenance: wakes the consumer for the items of [`Self::push_quietly`], and shrinks an empty mailbox after a
+    /// burst.
     pub fn tend(&self) {
         self.run_maintenance();
     }

@@ -32,11 +32,12 @@ impl<M: StateMachine> Host<M> {
 
     /// Creates a group from an exported state, with this node as its only member. Returns when the group is durable.
     ///
-    /// `view` writes the state, and `position` is the index and term of the last entry that the source group had applied to it.
-    /// Other nodes can join afterwards. They receive the state from this node, so all replicas are equal.
+    /// `view` is the source of the exported state: the import calls its `write_to` to fill a snapshot file. `position` is the index
+    /// and term of the last entry that the source group had applied to that state. Other nodes can join afterwards. They receive the
+    /// state from this node, so all replicas are equal.
     ///
-    /// Dropping the future does not cancel the import; an error from `view` does. `view` is dropped when the group has started,
-    /// or when a failed import has been cleaned up. The caller must not run two imports of the same group at once.
+    /// Dropping the future does not cancel the import. To cancel it, make `view` return an error. `view` is dropped when the group has
+    /// started, or when a failed import has been cleaned up. The caller must not run two imports of the same group at once.
     ///
     /// # Errors
     /// See [`ImportError`]. A failed import leaves no data behind.
@@ -130,7 +131,7 @@ impl<M: StateMachine> Inner<M> {
 
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
-        // The query can miss a group that moves between the host's event loops (shards), so it counts only if no group has moved.
+        // The query can miss a group that moves between shards, so its result is trusted only if no group has moved meanwhile.
         let move_count = self.shard_map.move_count();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());
@@ -138,7 +139,7 @@ impl<M: StateMachine> Inner<M> {
     }
 }
 
-/// A view that records whether it was written. The store skips the write if it already has a snapshot at that index.
+/// Wraps a view, and records whether the store has called `write_to`. The store skips that if it has a snapshot at the same index.
 struct TrackedView {
     view: Box<dyn SnapshotView>,
     is_written: bool,

@@ -3,8 +3,14 @@
 //! An input only records what each peer needs ([`Wanted`]). [`Group::send_appends`] composes the messages once per batch of inputs.
 //! Many proposals, acknowledgements and commits thus result in one append for each peer.
 //!
-//! Two rules go beyond the paper. A pending configuration change limits the commit index. A witness, which is a voter that stores
-//! only entry headers, receives an entry after the voters with data.
+//! Three rules go beyond the paper:
+//! - A pending configuration change, which is appended but not applied yet, limits the commit index.
+//! - A *witness* is a voter that stores only entry headers and cannot lead. It receives an entry after the voters with data.
+//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the remaining members (the *survivors*). Until
+//!   they form a quorum, an entry commits when all of them have it.
+//!
+//! `Configuration::may_lead` tests for a voter with data. `Configuration::halves` returns the incoming and the outgoing voters of
+//! joint consensus (Raft §6). The outgoing half is empty at other times.
 
 use super::effects::Source;
 use super::membership::Configuration;
@@ -35,8 +41,8 @@ impl Group {
                 } else if last < peer.matched {
                     peer.schedule(Wanted::Append); // an append makes the peer verify its log up to the match index
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // The peer has ignored a snapshot. Replication does not restart from index 0: that would need another snapshot,
-                    // and a leader whose own state is missing cannot send one.
+                    // A peer acknowledges index 0 when it has ignored a snapshot. Replication does not restart from there: that
+                    // would need another snapshot, which a leader that has lost its own state machine data cannot send.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);
@@ -62,14 +68,16 @@ impl Group {
                     self.on_match_advanced(from);
                 }
             }
-            // The peer has lost its state, and asks for a snapshot that covers index `from`. No snapshot covers an uncommitted
-            // entry, and the commit may need this peer, so appends continue. The peer asks again at each heartbeat.
+            // The peer has lost its state machine data, and asks for a snapshot that covers `from`, which is an index here. The
+            // request is ignored while that index is uncommitted: no snapshot covers it yet, and its commit may need this peer, so
+            // appends must continue. The peer asks again at each heartbeat.
             AppendResponse::StateMissing { from } if from > self.log.commit() => {}
             AppendResponse::StateMissing { from } => peer.on_state_missing(from),
         }
     }
 
-    /// Handles a higher match index, which may commit entries, free the peer's window, or let a leadership transfer proceed.
+    /// Handles a higher match index of peer `from`. It may commit entries, make room in the peer's window of unacknowledged appends,
+    /// or let a leadership transfer proceed.
     fn on_match_advanced(&mut self, from: NodeId) {
         let has_committed = self.maybe_commit();
         let urgent = self.urgent_commit();
@@ -80,7 +88,8 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
-        // A new commit has already scheduled these appends. Otherwise the peer may still wait for an earlier commit index.
+        // If the commit index has advanced, `maybe_commit` has scheduled the appends that announce it. Otherwise this peer may still
+        // wait for an earlier commit index.
         if !has_committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
             peer.schedule(Wanted::Append);
         }
@@ -107,8 +116,7 @@ impl Group {
     /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
     /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
     pub(super) fn maybe_commit(&mut self) -> bool {
-        // An operator may have forced this leader's election after a loss of quorum (a *quorum recovery*). The former leader may
-        // then still serve reads under its lease.
+        // If a quorum recovery has forced this leader's election, the former leader may still serve reads under its lease.
         if self.awaits_lease_end() {
             return false;
         }
@@ -123,7 +131,7 @@ impl Group {
                 leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
             }
         };
-        // During a quorum recovery, the group commits with the *survivors*: the remaining members that the operator has named.
+        // `recovery_limit` is set while the survivors are not a quorum yet. It is the last index that they may commit alone.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         let (replicated, commit_limit) = if let Some(last) = recovery_limit {
@@ -154,7 +162,7 @@ impl Group {
     }
 
     /// Returns the index up to which all peers must learn of a commit at once. A later commit is sent at once only to a peer whose
-    /// client waits for it.
+    /// client waits for it. With [`CommitNotice::OnDemand`], only configuration changes are urgent. Otherwise every commit is.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -178,8 +186,9 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// In release 0.4.0 and earlier, a voter that the change removes checks a candidate's log only up to that change. Each majority
-    /// must therefore include a remaining voter that holds the later entries. Otherwise:
+    /// A peer may run release 0.4.0 or earlier. There, a voter that the change removes checks a candidate's log only up to that
+    /// change. A later entry therefore commits only when each majority includes a *remaining* voter (one that the change does not
+    /// remove) that holds the entry. Otherwise:
     ///
     /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
     /// 2. L and X have both entries, so they are committed.
@@ -187,7 +196,7 @@ impl Group {
     ///
     /// A new member need not hold anything, because it is sent nothing before the change is applied.
     ///
-    /// After a restart, any stored entry may be such a change. Nothing commits until those entries have been scanned.
+    /// After a restart, any unapplied entry may be such a change. Nothing commits until those entries have been scanned for changes.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -204,7 +213,7 @@ impl Group {
         if voters.all(|&id| next.votes(id)) {
             return end;
         }
-        // The highest index that a remaining voter holds in each majority of one half.
+        // The highest index such that, in at least one half, every majority includes a remaining voter that holds this index.
         let on_remaining_voters = halves
             .iter()
             .map(|half| blocking_index(half, |id| next.votes(id), matched))
@@ -220,7 +229,8 @@ impl Group {
         on_remaining_voters.max(index)
     }
 
-    /// Whether a voter with data of the `next` configuration has the change at `index`. The change commits only then. Otherwise:
+    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The change must not
+    /// commit earlier. Otherwise:
     ///
     /// 1. A group has voters A and B with data, and a witness. A and the witness hold the change that removes A.
     /// 2. The change is committed and applied.
@@ -285,8 +295,9 @@ impl Group {
     /// 2. Only the witness has received the entry.
     /// 3. The witness cannot lead, and refuses to vote for the shorter log. The group must wait for the failed leader.
     ///
-    /// Witnesses therefore get an entry when it is durable on the leader, and on all voters with data that are reachable and keep
-    /// up. The wait for a lagging voter is short, because its failure would otherwise stop the group.
+    /// Witnesses therefore get an entry when it is durable on the leader, and on all *timely* voters with data. A voter is timely if
+    /// it is reachable, and has the log as it was a few ticks ago. Witnesses wait for no other voter, because the failure of one
+    /// voter would then stop the group.
     ///
     /// A leader without a vote in the current or the pending configuration could not be elected again, so its own copy does not
     /// count. Witnesses then wait without a time limit until a voter with data of that configuration has the entry.
@@ -313,6 +324,7 @@ impl Group {
         let configurations = next.iter().map(|(_, next)| next);
         let configurations = configurations.chain([&*self.configuration]);
         let without_own_vote = configurations.filter(|voters| !voters.votes(self.node));
+        // This is `None` in the usual case, in which the leader votes in both configurations.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
             let [older_last_index, _] = leader.recent_last_indexes;
@@ -346,6 +358,7 @@ impl Group {
             return self.send_snapshot(to, peer, source);
         };
         let mut blocks = Vec::new();
+        // Entries that are not cached are read from disk in the background. `blocks` returns none until that read has completed.
         let mut is_read_pending = false;
         if peer.next <= last && peer.can_send_entries(self.limits.window) {
             let bytes = self.limits.append_bytes;
@@ -393,7 +406,8 @@ impl Group {
         self.log.release(acknowledged)
     }
 
-    /// Returns the limit for log compaction: a live peer needs the entries after this index, now or after its current snapshot.
+    /// Returns the limit for log compaction. A peer that has responded within one election timeout needs the entries after this
+    /// index, either now or after the snapshot that it is receiving.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))

@@ -1,6 +1,7 @@
 //! Snapshots (Raft §7, thesis ch. 5): a leader sends one in place of compacted entries, and a follower installs it.
 //!
-//! The core handles only a snapshot's metadata. Its caller writes, sends and restores the file.
+//! [`Group`] handles only a snapshot's metadata. Its caller writes, sends and restores the file. In this module, a replica's *state*
+//! is the data of its state machine. A replica can lose its state and keep its log, and then requests a snapshot.
 //!
 //! A replica that joins a running group also starts from a snapshot. It first asks the group for a committed index, its
 //! **barrier**, and declines any snapshot that does not cover that index ([`super::extensions::barrier`]).
@@ -22,8 +23,10 @@ impl Group {
 
     /// Sends a snapshot to a peer that needs compacted entries or has lost its state. Returns whether one was sent.
     ///
-    /// A snapshot is expensive, so only a peer that has responded recently gets one. A witness is a voter without state, so it gets
-    /// the message but no file. If that message is lost, the witness rejects the next append.
+    /// A snapshot is expensive, so only a peer that has responded recently gets one.
+    ///
+    /// A witness is a voter without state. It gets the message but no file, so its transfer counts as complete at once. If the
+    /// message is lost, the witness rejects the next append, and the leader sends the snapshot again.
     pub(super) fn send_snapshot(
         &mut self,
         to: NodeId,
@@ -37,13 +40,14 @@ impl Group {
             return false;
         }
         let floor = self.log.state_floor(); // the lowest snapshot index from which this log can continue
-        // A peer that requests a snapshot needs one that includes the current membership. An older snapshot may date from before
-        // that node was removed and added again.
+        // `state_missing` is the index that the peer has named, if it has requested a snapshot. Such a peer also needs the current
+        // membership, because an older snapshot may date from before its node was removed and added again.
         let min_index = match peer.state_missing {
             Some(requested) => requested.max(floor).max(self.membership.index),
             None => floor,
         };
-        // The peer would refuse a snapshot that omits it, or that disagrees on whether it is a witness.
+        // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness. In place of such a
+        // snapshot, the leader asks `source` for one that includes the current membership.
         let suits_peer = |snapshot: &Snapshot| {
             let configuration = snapshot.membership.configuration();
             configuration.contains(to)
@@ -98,7 +102,8 @@ impl Group {
 
     /// Requests a snapshot from the leader. The request names the lowest acceptable index.
     ///
-    /// A member names at least index 1. A joining replica obtains its barrier first, and then names zero because it has no log.
+    /// Index zero in a request tells the leader that the replica is joining and has no log, so a member names at least index 1.
+    /// Only a replica that must still join has a `Barrier`. Its field `entry` is `None` until the group has named the committed index.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
         let snapshot_request =
             |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
@@ -119,7 +124,8 @@ impl Group {
 
     /// Handles a snapshot from the leader (Raft §7, Figure 13).
     ///
-    /// The response acknowledges the log only up to the commit index, which covers an installed snapshot. Otherwise:
+    /// The response acknowledges the log only up to the commit index, which includes an installed snapshot. Acknowledging the whole
+    /// log would be unsafe:
     ///
     /// 1. The replica has an older leader's entry after the snapshot, and acknowledges it.
     /// 2. The leader reports its own entry at that index as committed.
@@ -157,10 +163,10 @@ impl Group {
     /// Replaces the log and the state with a snapshot, unless it is stale, has a future term, or omits this replica.
     ///
     /// A log that has the snapshot's last entry is kept. All earlier entries match then (Raft §5.3), and the replica may have
-    /// acknowledged later ones.
+    /// acknowledged later ones. In that case the snapshot only advances the commit index, or restores a lost state.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
-        // An index in the upper half of the range can only come from a faulty peer, and could overflow later.
+        // An index in the upper half of the `u64` range can only come from a faulty peer, and could overflow later.
         let is_plausible =
             index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
         let restores_missing_state = self.log.is_state_missing() && index >= self.log.state_floor();

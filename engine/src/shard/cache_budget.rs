@@ -1,8 +1,8 @@
-//! The shard's memory budget for cached log entries, and the order of eviction.
+//! The memory budget for the log entries that the groups of one shard (event loop) cache, and the order of eviction.
 //!
-//! A group caches the entries that a peer still lacks, up to its own limit. With thousands of groups and one peer down, these
-//! caches add up. Above the shared budget ([`crate::config::Config::entry_cache_bytes`]), the groups evict their durable entries
-//! in round-robin order.
+//! A group caches the entries that a peer still lacks, up to a limit for each group. With thousands of groups and one peer down, these
+//! caches add up. When their sum exceeds the shard's budget ([`crate::config::Config::entry_cache_bytes`]), the groups evict their
+//! durable entries in round-robin order.
 
 use std::collections::VecDeque;
 
@@ -70,7 +70,7 @@ impl<P, R> Shard<P, R> {
             && let Some(group) = turn.cache_budget.next_to_evict()
         {
             if let Some(replica) = groups.get_mut(&group) {
-                replica.poll_write(turn); // tells the core about a completed write, whose entries can then be evicted
+                replica.poll_write(turn); // marks the entries of a completed log write as durable, so that they can be evicted
                 let old_bytes = replica.cache_usage.bytes;
                 let new_bytes = replica.raft.evict_entries();
                 replica.cache_usage.is_queued = false;

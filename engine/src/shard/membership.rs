@@ -1,9 +1,11 @@
 //! Puts committed configuration changes into effect, stores the new membership, and responds to the callers.
 //!
-//! The code runs in a shard's event loop, and one iteration of that loop is a *turn*. Each replica has a *core*, which is its Raft
-//! logic. A separate worker, the *apply stage*, applies committed entries to the state machine.
+//! A *shard* is an event loop that runs many replicas, and one iteration of that loop is a *turn*. Each replica has a *core*, which is
+//! its Raft logic (the field `raft`). A separate worker, the *apply stage*, applies committed entries to the state machine.
+//! A *witness* is a voter without a state machine, and receives only the headers of entries.
 //!
-//! A change takes effect just before it is applied, not when it is appended. The steps are:
+//! A change *takes effect* when the core starts to use the new membership. That happens just before the change's entry is applied,
+//! not when it is appended. The steps are:
 //! 1. The core returns the committed entry. The shard holds it and all later entries back from the apply stage.
 //! 2. The next turn passes the change to the core. It also writes the new membership to the replica's *description*, which is
 //!    its metadata in the log.
@@ -12,7 +14,7 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! The state of these steps is in the replica's `transitions`, which are allocated only while they are needed.
+//! `Replica::transitions()` returns the progress of these steps. That struct is allocated on demand, because most replicas need none.
 
 use bytes::Bytes;
 
@@ -109,10 +111,9 @@ impl<P, R> Replica<P, R> {
         self.step(turn, Input::ProposeConfChange { request, change });
     }
 
-    /// Submits committed blocks to the apply stage, or holds them back if a change is pending (step 1).
+    /// Submits committed blocks (runs of entries) to the apply stage, or holds them back if a change is pending (step 1).
     ///
-    /// A *witness* is a voter without state, and receives only the headers of entries. If a replica with data receives such
-    /// entries, the group has made it a witness, and the replica abandons its state.
+    /// If a replica with data gets entries that have only headers, the group has made it a witness. It then abandons its state.
     pub(super) fn submit_committed(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
         let Some(last_index) = blocks.last().map(Block::last) else {
             return;
@@ -129,7 +130,8 @@ impl<P, R> Replica<P, R> {
             self.transitions().held_apply_tasks.get_or_insert_default();
             turn.out.wants_turn = true;
         } else if self.transitions.is_some() {
-            // The leader appends an empty command in place of a change that it refuses.
+            // A caller may wait for a change in these blocks, although they have none. The leader appends an empty command in place
+            // of a change that it refuses.
             self.refuse_changes(turn, last_index);
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
@@ -151,8 +153,9 @@ impl<P, R> Replica<P, R> {
         self.count_submitted_bytes(turn, bytes);
     }
 
-    /// Puts changes into effect as soon as they are committed, if the replica is halted or waits for a snapshot. Such a replica
-    /// applies no entries, so it would never reach step 1. The group could then deadlock:
+    /// Puts changes into effect as soon as they are committed, if the replica cannot apply entries. That is the case while it waits
+    /// for a snapshot, or is halted at an entry that its state machine cannot apply. Such a replica never reaches step 1. Without
+    /// this function, the group could deadlock:
     /// 1. The replica has the group's newest entry, so no other replica can be elected.
     /// 2. It may not campaign while a committed change is not in effect.
     /// 3. The group has no leader, so the replica never gets a snapshot.
@@ -171,6 +174,7 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn change_membership(&mut self, turn: &mut Turn<P, R>) {
         let old_index = self.raft.membership().index;
+        // The last change that finds this replica a witness. If the replica is none afterwards, that change has ended the role.
         let mut last_witness_change = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
@@ -197,7 +201,7 @@ impl<P, R> Replica<P, R> {
         }
         let was_witness = self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
-        // A change that the leader has refused appears as an empty command. Any entry submitted so far may be such a command.
+        // For `refuse_changes` below: any entry submitted so far may be the empty command that replaces a refused change.
         let last_index = self.submitted_index;
         if self.raft.membership().index == old_index {
             self.release_held_apply_tasks(turn);
@@ -213,7 +217,8 @@ impl<P, R> Replica<P, R> {
         self.refuse_changes(turn, last_index);
     }
 
-    /// Returns the replica's metadata as the log stores it, including a pending rejoin or export, which a restart must resume.
+    /// Returns the replica's description as the log stores it. It also records two activities that a restart must resume: rejoining
+    /// the group after a loss of data, and exporting the replica's data to a file before its deletion.
     pub(super) fn encoded_description(&self) -> Bytes {
         let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
         if self.raft.membership_after_export().is_some() {
@@ -223,14 +228,14 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Writes the replica's description in this turn's batch.
+    /// Adds the replica's description to this turn's log writes.
     pub(super) fn write_description(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().pending_description_writes += 1;
         let description = self.encoded_description();
         turn.descriptions.insert(self.group, description);
     }
 
-    /// Updates the peer addresses and the leadership counts after a membership change.
+    /// Updates the transport's peer addresses, and the counts with which leaders are balanced across nodes, after a membership change.
     pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
         self.update_leader_balance(turn);
@@ -279,9 +284,9 @@ impl<P, R> Replica<P, R> {
 
     /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
     ///
-    /// Returns a change whose caller must get its response now. There are two cases:
-    /// - Another change was waiting at the same index. That change is returned.
-    /// - The leader's response is late, and this replica has already processed the entry at that index. This change is returned.
+    /// Returns a change whose caller must get its response now, if there is one:
+    /// - If another change was waiting at `index`, `appended` replaces it, and the replaced change is returned.
+    /// - If the leader's response is so late that this replica has already processed the entry at `index`, `appended` is returned.
     pub(super) fn record_appended_change(
         &mut self,
         index: Index,

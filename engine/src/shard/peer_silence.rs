@@ -1,11 +1,11 @@
 //! Detects peers that have sent nothing for an election timeout.
 //!
-//! The follower of an idle group receives no ticks and no heartbeats (`raft/extensions/quiescence.rs`). It relies on this module to
-//! detect a dead leader. Connected nodes ping each other periodically, so the number of frames received from a live peer keeps
-//! rising. The transport calls these numbers "pulses".
+//! An idle group sends no heartbeats, and its followers suspend their election timers (`raft/extensions/quiescence.rs`). Such a
+//! follower relies on this module to detect a dead leader. Connected nodes send each other a frame at least every [`PULSE_PERIOD`],
+//! if only a ping. The count of frames received from a live peer therefore keeps rising. The transport calls these counts "pulses".
 //!
-//! Silence is measured in ticks, and a pause of this process counts as one tick. A node therefore does not mistake its own pause
-//! for the silence of its peers.
+//! Silence is measured in ticks of the Raft timer. However long this process is paused, the pause counts as one tick. A node
+//! therefore does not mistake its own pause for the silence of its peers.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::Shard;
 use crate::traits::PULSE_PERIOD;
 use crate::types::NodeId;
 
-/// The minimum number of pings that a peer must miss, however short the election timeout is.
+/// A peer counts as silent only when it has missed this many pings, however short the election timeout is.
 const MIN_MISSED_PINGS: u32 = 3;
 
 /// The last change of a peer's count of received frames.
@@ -35,6 +35,7 @@ impl<P, R> Shard<P, R> {
     /// before each tick.
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
+        // `turn` holds the state that all replicas of this shard (event loop) share.
         let turn = &mut self.turn;
         let min_ticks = (MIN_MISSED_PINGS * PULSE_PERIOD)
             .as_nanos()

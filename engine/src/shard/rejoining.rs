@@ -6,11 +6,16 @@
 //! ```text
 //! uncounted ─▶ deleted ─▶ asks to join ─▶ the leader removes the former incarnation ─▶ learner ─▶ its desired role
 //! ```
-//! The replica serves nothing until the last step. It stores its desired role and address in the log, so that the rejoin continues
-//! after a restart. Otherwise a node that restarts as a learner would never be promoted, and the group would lack a voter.
+//! The *desired role* is the role, such as voter, that the replica has in the end. The replica serves nothing until then. It stores
+//! its desired role and address in the log, so that the rejoin continues after a restart. Otherwise a node that restarts as a learner
+//! would never be promoted, and the group would lack a voter.
 //!
-//! By default, the replica requests the role and address that its group has recorded. A `Join` call can name others, and a
-//! `Bootstrap` call can name a new address. The Raft core receives them as a [`DesiredMembership`], and sends the join requests.
+//! By default, the replica requests the role and address that its group has recorded. The application can name others in a `Join`
+//! call, or a new address in a `Bootstrap` call. The replica's Raft logic (its *core*, the field `raft`) receives the role and address
+//! as a [`DesiredMembership`], and sends the join requests.
+//!
+//! A replica whose disk was rolled back to an older copy rejoins in the same way. It is **quarantined**: it may have lost votes or
+//! entries, so it counts for no quorum (`raft/extensions/quarantine.rs`).
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -36,6 +41,7 @@ pub(crate) enum RejoinPolicy {
 }
 
 impl<P, R> Replica<P, R> {
+    /// Whether a rejoin is in progress, or a peer has reported that the group records another incarnation of this node.
     pub(super) fn is_uncounted_or_rejoining(&self) -> bool {
         self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
@@ -49,8 +55,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts a rejoin if the core has detected that the disk was rolled back to an older state. The group first removes the
-    /// replica (`raft/extensions/quarantine.rs`). The remaining steps are the same as for an uncounted replica.
+    /// Starts a rejoin if the core has detected that the disk was rolled back. The group first removes the quarantined replica.
+    /// The remaining steps are the same as for an uncounted replica.
     pub(super) fn rejoin_if_rolled_back(&mut self, turn: &mut Turn<P, R>) {
         if let Some(desired_member) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
@@ -62,8 +68,8 @@ impl<P, R> Replica<P, R> {
 
     /// Continues the rejoin of a new or restored replica, unless it already has the desired role and address.
     ///
-    /// A completed rejoin can reach this function, because the desired role and address stay in the stored metadata until the next
-    /// membership change.
+    /// A restored replica may have completed its rejoin before the restart. The desired role and address stay in its stored metadata
+    /// until the next membership change, so this function is called for such a replica too.
     pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
             return;
@@ -80,8 +86,9 @@ impl<P, R> Replica<P, R> {
 
     /// Handles a peer's request to join.
     ///
-    /// A leader waits before it replaces a peer's incarnation. The peer uses that time to check that no other process runs with its
-    /// node id. One check covers all groups, so the wait is skipped if another group has already accepted the new incarnation.
+    /// A leader replaces a peer's incarnation only when the peer repeats its request after a delay. The peer uses that time to check
+    /// that no other process runs with its node id. One check covers all groups, so the delay is skipped if another group has already
+    /// accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -97,7 +104,7 @@ impl<P, R> Replica<P, R> {
             .extend(self.raft.replacing_incarnation());
     }
 
-    /// Asks to join with this role and address. If a rejoin is in progress, it continues with them.
+    /// Asks to join with the role and address in `desired_member`. A rejoin that is in progress adopts them.
     pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
@@ -108,7 +115,7 @@ impl<P, R> Replica<P, R> {
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
-            return; // the replica's data must be saved to a file first
+            return; // the replica may hold the last copy of a write, so its data must be saved to a file first
         }
         if let Some(reported_membership) = self.raft.report_of_other_incarnation().cloned() {
             self.on_uncounted(turn, reported_membership);
@@ -132,6 +139,7 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
+        // `rejoin_member` is `None` while a replica with data waits for a quorum to confirm that it is uncounted.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -170,10 +178,10 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Returns the address to check for a twin, if this outgoing message asks to replace this node's former incarnation. The flag
-    /// tells whether a `Join` call is waiting.
+    /// Returns the address at which to look for a *twin*, which is another running process with this node's id, and whether a `Join`
+    /// call is waiting. Returns `None` unless the outgoing `envelope` asks to replace this node's former incarnation.
     ///
-    /// A **twin** is another running process with the same node id (`transport/src/twin.rs`). A rejoin must not replace it:
+    /// A rejoin must not replace a twin (`transport/src/twin.rs`):
     /// - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
     /// - If a twin responds there, the node does not ask.
     /// - If a twin has responded earlier and is silent now, it may just be restarting. The node then asks only during a `Join`

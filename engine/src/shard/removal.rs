@@ -1,16 +1,21 @@
 //! Deletes a replica: its log entries, its state and its snapshots.
 //!
 //! 1. The shard (the event loop that runs the replica) drops the replica from memory, and fails its waiting requests.
-//! 2. The log removes the group, but keeps its term, its vote and its last membership.
+//! 2. The node's write-ahead log, which all groups share, removes the group's entries. It keeps a *record* of the replica: its term,
+//!    its vote and its last membership.
 //! 3. When that write is durable, the apply worker finishes the group's pending tasks, and deletes the state and the snapshots.
-//! 4. The callers of `Leave` get their responses.
+//! 4. The callers that have asked this node to leave the group (`Leave`) get their responses.
 //!
 //! The group cannot be created here again before step 4. Otherwise the result of an old write or task could be taken for a result
 //! of the new replica. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining
 //! data.
 //!
 //! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
-//! after a disk was replaced. A new, empty replica then *rejoins* the group after step 4.
+//! after a disk was replaced. A new, empty replica then *rejoins* the group after step 4. A replica that may hold the last copy of a
+//! write is first *exported*: the node saves its data to a file.
+//!
+//! An *orphan snapshot* is one that arrived while the group had no replica here. Deleting it deletes all of the group's snapshots,
+//! so a rejoin waits for that deletion too.
 
 use std::sync::Arc;
 
@@ -38,11 +43,12 @@ pub(super) struct PendingRemoval {
     rejoin: Option<Rejoin>,
     /// The hard state and the membership that outlive the replica.
     retained: (HardState, Membership),
-    /// Whether the replica was quarantined, because it may have lost a vote or an entry. A term of zero then proves nothing.
+    /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry. It may then have taken part in
+    /// its group even if its term is zero.
     was_quarantined: bool,
     /// Whether the removal from the log is durable.
     is_durable: bool,
-    /// The number of its snapshot tasks that are still running.
+    /// The number of the replica's snapshot tasks (saves and restores) that are still running.
     running_tasks: u32,
     /// Whether deleting the state has failed. The next startup deletes it.
     pub has_deletion_failed: bool,
@@ -55,7 +61,7 @@ struct DelayedRejoin {
     membership: Membership,
 }
 
-/// The pending deletions of a group's orphan snapshots. An orphan is a snapshot that arrived while the group had no replica here.
+/// The pending deletions of a group's orphan snapshots.
 #[derive(Default)]
 pub(super) struct OrphanSnapshots {
     count: u32,
@@ -78,7 +84,7 @@ impl PendingRemoval {
 impl<P, R> Replica<P, R> {
     /// Stops the replica as an *outcast*: a replica that was left out when an operator recovered its group from a loss of quorum.
     ///
-    /// An outcast may hold the last copy of a write. It is therefore deleted only after the node has exported its data to a file.
+    /// An outcast may hold the last copy of a write, so it is deleted only after its export.
     pub(super) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
@@ -119,7 +125,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Loads the log's record of a group that this node has left, at startup. Resumes an interrupted rejoin.
+    /// At startup, loads the log's record of a group that this node has left. Resumes the rejoin, if the restart has interrupted one.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
         let retained = (stored.hard_state, membership.clone().into());
         self.left_groups.insert(stored.group, retained);
@@ -201,7 +207,7 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(Replica::phase).or_else(left)
     }
 
-    /// Deletes a snapshot that arrived for a group without a replica here.
+    /// Deletes an orphan snapshot, by deleting all snapshots of its group.
     pub(super) fn delete_orphan_snapshot(&mut self, group: GroupId) {
         // Until the removal is durable, a crash would bring back the replica, which needs its files. Step 3 deletes them later.
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
@@ -253,7 +259,8 @@ impl<P, R> Shard<P, R> {
     /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
-        // A queued description would follow the removal in the batch, and make the empty replica a member again.
+        // The description is the replica's metadata in the log. A queued write of it would follow the removal in the same batch of log
+        // writes, and make the empty replica a member again.
         self.turn.descriptions.remove(&group);
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.leader_balance.lock().set(group, None);
@@ -282,7 +289,7 @@ impl<P, R> Shard<P, R> {
             running_tasks,
             has_deletion_failed: false,
         };
-        // The description is the group's metadata in the log. It records that this node has left.
+        // The record is written as a description with the standing `Left`.
         let needs_record = removing.needs_record();
         let description = Description {
             standing: Standing::Left,
@@ -328,7 +335,7 @@ impl<P, R> Shard<P, R> {
         };
         match done {
             // A save or a restore has ended. The deletion waits for these tasks, but ignores their results.
-            // `Kept` is a save without a file. `Unsound` is a failed save. `NotTaken` and `Lost` are failed restores.
+            // `Kept` is a save that needed no file. `Unsound` is a failed save. `NotTaken` and `Lost` are failed restores.
             SnapshotDone::Saved { .. }
             | SnapshotDone::Kept { .. }
             | SnapshotDone::NotSaved
@@ -384,8 +391,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Tells a peer that it was removed from a group that this node has left too, if the peer asks for the membership. This node
-    /// may be the only one that the peer can reach.
+    /// Responds to a peer that asks for the membership of a group that this node has left. If the recorded membership omits that
+    /// peer, the peer is told that it was removed too. This node may be the only one that the peer can reach.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
         let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
             return;

@@ -1,8 +1,9 @@
 //! The command format of a group: a version number that makes rolling upgrades safe.
 //!
 //! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
-//! member announces its format with a configuration change, whenever the group has recorded a different one for it. The group's
-//! format is the lowest among the members that apply commands ([`Formats::in_force`]).
+//! member announces its node's format with a configuration change, unless the group has already recorded that format for the member.
+//! The **group's format** ([`Formats::in_force`]) rises to the lowest format among the members that apply commands. Those are all
+//! members except witnesses, which vote but store no data.
 //!
 //! A proposal must not use a newer format than the group's. Otherwise:
 //!
@@ -11,11 +12,12 @@
 //! 3. The group depends on the one upgraded node.
 //!
 //! Nodes may be upgraded one at a time, and downgraded again as long as one member still has the old release. Once all have
-//! announced the new format, its commands may be in the log. The group's format therefore never decreases, and an older node halts
-//! at the first such command.
+//! announced the new format, its commands may be in the log. The group's format therefore never decreases. A node that is downgraded
+//! after that point halts at the first command of the new format.
 //!
 //! A group also records its **founding format**: the format of the nodes that created it. A new release can thus treat new groups
-//! differently. The founding format is stored in the upper 16 bits of the group's format number, which earlier releases preserve.
+//! differently. The group's format and its founding format are **packed** into one `u32`, with the founding format in the upper 16
+//! bits. Earlier releases preserve those bits. An announcement is packed in the same way.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +52,8 @@ pub struct Formats {
     pub(in crate::raft) group_format: u32,
     /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
-    /// Checksums of the group's initial members. This field is unrelated to formats. It is here because a new private field in
-    /// [`Membership`] would break that struct's public API.
+    /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
+    /// struct, but a new private field there would break the public API.
     pub(in crate::raft) founders: Founders,
     /// A summary of the replica's log, which is here for the same reason. It is set only while a membership is stored or sent.
     pub(crate) history_summary: AttachedSummary,
@@ -86,7 +88,8 @@ impl Formats {
         known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
     }
 
-    /// Returns the formats after the announcements in `reported`. `data_members` lists the members that apply commands.
+    /// Returns the formats after the announcements in `reported`, which maps each announcing node to its packed number.
+    /// `data_members` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
         reported: &BTreeMap<NodeId, u32>,
@@ -124,7 +127,8 @@ impl Formats {
 }
 
 impl Membership {
-    /// Returns the newest format that all voters can apply. It is below [`Formats::in_force`] while a voter runs an older release.
+    /// Returns the newest format that the group allows and all voters can apply. It is below [`Formats::in_force`] if a voter runs an
+    /// older release although the group's format has already risen.
     ///
     /// A learner does not count, because it announces its format only when it has caught up.
     pub fn usable_format(&self) -> u32 {
@@ -153,14 +157,16 @@ impl Group {
         if self.membership.formats.of(self.node) == self.format.supported {
             return false;
         }
+        // `may_lead` is true for each voter that is not a witness.
         let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
         // Only one change can be pending at a time, and the change that records the node's incarnation (data directory id) goes
         // first. Incarnation 0 means that none will be recorded.
         let is_incarnation_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk is a learner at first, and announces only once it has its final role. If it
-        // is wiped again before that, the missing announcement shows that it still needs a promotion (`Group::rejoin_member`).
+        // A replica that rejoins after losing its disk is a learner at first, and does not announce until it has its final role. Its
+        // disk may be lost again before that. The missing announcement then shows that the learner still needs its promotion
+        // (`Group::rejoin_member`).
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
         applies_commands && is_incarnation_recorded && !is_rejoining && !self.cannot_apply()
@@ -180,6 +186,7 @@ impl Group {
             return;
         }
         let reported = pack(self.format.supported, self.membership.formats.founded_in());
+        // The change alters no member. It only carries the announcement, and is valid only for the current membership.
         let change = ConfChange {
             expected: Some(self.membership.index),
             formats: BTreeMap::from([(self.node, reported)]),
@@ -191,7 +198,7 @@ impl Group {
             }
         } else if let Some(leader) = self.leader {
             self.format.retry_ticks = self.limits.election_ticks;
-            self.forward_conf_change(leader, NO_REQUEST, change);
+            self.forward_conf_change(leader, NO_REQUEST, change); // no caller waits for the result
         }
     }
 }

@@ -5,19 +5,19 @@
 //!
 //! | Subject | Module | Rule |
 //! |---|---|---|
-//! | Membership changes | [`joining`] | A node asks to be added, and the leader promotes it when it has caught up. |
+//! | Membership changes | [`joining`] | A node asks to be added. It is a learner until it has caught up, and is then promoted. |
 //! | | [`barrier`] | A joining replica counts for no quorum until it has received a recent committed index from the group. |
 //! | | [`removal`] | A removed replica is deleted only when a quorum has applied its removal. |
 //! | Data loss | [`incarnation`] | A group records the id of each member's data directory, so a wiped node cannot vote. |
 //! | | [`quarantine`] | A replica that may have lost votes or entries counts for no quorum, and asks for its own removal. |
-//! | | [`refill`] | A replica whose state machine is lost still votes, and gets a snapshot. |
-//! | | [`lineage`], [`history`], [`conflict`] | A replica follows no leader of a recreated or rolled-back copy of its group. |
+//! | | [`refill`] | A replica that has lost its state machine's data, but not its log, still votes, and gets a snapshot. |
+//! | | [`lineage`], [`history`], [`conflict`] | A replica refuses the leader of a recreated or rolled-back copy of its group. |
 //! | | [`recovery`] | An operator shrinks a group that has lost its quorum. |
 //! | Thousands of groups | [`quiescence`] | An idle group sends no heartbeats. |
 //! | | [`placement`] | Leaders spread evenly over the nodes. |
 //! | | [`spare_follower`] | Appends to a follower that the quorum does not need may be delayed and batched. |
-//! | | [`prefetch`] | The next replica's memory is loaded into the CPU cache ahead of its step. |
-//! | Upgrades | [`formats`] | A group uses a command format only when all members support it. |
+//! | | [`prefetch`] | While one replica handles its input, the memory of the next one is loaded into the CPU cache. |
+//! | Upgrades | [`formats`] | A group uses a new version of the state machine's commands only when all members support it. |
 
 pub(super) mod barrier;
 pub(super) mod conflict;

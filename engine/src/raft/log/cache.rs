@@ -1,4 +1,4 @@
-//! The in-memory cache of a group's newest log entries, which serves replication and the apply stage without disk reads.
+//! The in-memory cache of a group's newest log entries. It lets a replica replicate and apply them without reading the disk.
 
 use crate::block::{Block, ENTRY_HEADER_BYTES, HEADER_BYTES};
 use crate::prefetch;
@@ -22,7 +22,7 @@ impl Cache {
         self.bytes
     }
 
-    /// Loads the headers of the first block into the CPU cache.
+    /// Loads the header of the first block, and the header of that block's first entry, into the CPU cache.
     pub fn prefetch(&self) {
         if let Some(start) = self
             .blocks
@@ -60,14 +60,14 @@ impl Cache {
         true
     }
 
-    /// Returns the entries from `first` to `last`, with the size limit of [`cut`].
+    /// Returns the entries from `first` to `last`, inclusive, as far as they fit into `max_bytes`. The first block may exceed it.
     pub fn read(&self, first: Index, last: Index, max_bytes: usize) -> Vec<Block> {
         let start = self.blocks.partition_point(|block| block.last() < first);
         cut(self.blocks.iter().skip(start), first, last, max_bytes)
     }
 }
 
-/// Returns the entries from `first` to `last`, inclusive. `blocks` must be consecutive, and start with the one that holds `first`.
+/// Returns the entries from `first` to `last`, inclusive. `blocks` must be consecutive, and none of them may end before `first`.
 ///
 /// The result always has the first block, even if it exceeds `max_bytes`. More are added while the total fits into `max_bytes`.
 pub fn cut<'a>(
