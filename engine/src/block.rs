@@ -1,14 +1,14 @@
-//! Entry blocks: the encoding of log entries on disk, on the wire and in memory.
+//! The encoding of Raft log entries on disk, on the wire and in memory. A **block** is a run of consecutive entries of one term.
 //!
-//! A leader encodes the entries of one loop iteration once, with one checksum. The same bytes go to its own log, to every
-//! peer, and into every peer's log. A follower verifies a block and does not encode it again.
+//! A leader encodes the new entries of one iteration of its event loop as a block, with one checksum. The same bytes go to its own
+//! log, to every peer, and into every peer's log. A follower verifies a block and does not encode it again.
 //!
 //! ```text
 //! 0        4        8            16           24       28        32
 //! | crc32  | length | first index | term       | count  | flags  | entries …
 //! ```
 //! The checksum covers all bytes after it, and the length includes the header. Each entry has a u32 length, a u8 kind and a
-//! payload. Integers are little endian. All entries of a block have the same term and consecutive indexes.
+//! payload. Integers are little endian.
 //!
 //! A witness is a member that votes but stores no state. It keeps blocks without the payloads of commands.
 #![cfg_attr(
@@ -33,7 +33,7 @@ const FIRST_INDEX_OFFSET: usize = 8;
 const TERM_OFFSET: usize = 16;
 const COUNT_OFFSET: usize = 24;
 const FLAGS_OFFSET: usize = 28;
-/// A block up to this size is stored in the same allocation as its reference count, so that both share cache lines.
+/// A block up to this size is stored in the same allocation as the reference count of its `Bytes`, so that both share cache lines.
 const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;
@@ -282,7 +282,7 @@ impl Block {
     }
 
     /// Returns the entries `first..=last` as a block, which is encoded again unless it is the whole block. This is rare: it is
-    /// needed when a conflict or a compaction point lies inside a block.
+    /// needed when the log is truncated or compacted inside a block.
     #[must_use]
     pub fn slice(&self, first: Index, last: Index) -> Self {
         assert!(

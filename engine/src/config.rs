@@ -1,4 +1,7 @@
 //! The engine's settings, their defaults and their validation.
+//!
+//! A node runs many Raft groups. It spreads them over a few event loops, called **shards**. Each shard has an **inbox**, the queue
+//! of its client requests and peer messages. Timeouts are counted in **ticks** of the length [`Config::tick`].
 
 use std::time::Duration;
 
@@ -12,25 +15,25 @@ use crate::types::NodeId;
 const MAX_THREADS: u64 = 1024;
 /// The maximum length of a tick. A longer tick would be useless as a unit of timeouts.
 const MAX_TICK_SECONDS: u64 = 3600;
-/// Keeps election timeouts, which are sums and products of tick counts, within 32 bits.
+/// The maximum of `election_ticks` and `heartbeat_ticks`. It keeps the timeouts that are computed from them within 32 bits.
 const MAX_TICKS: u64 = 1 << 20;
-/// The maximum election priority, which also multiplies an election timeout.
+/// The maximum of `election_priority`. Each step of that setting delays a replica's campaign by another `election_ticks`.
 const MAX_PRIORITY: u64 = 1000;
-// The longest election timeout must fit in 32 bits, even at the maximum priority.
+// The longest election timeout must fit in 32 bits. Without the delay for the priority, it is below 3 times `election_ticks`.
 const _: () = assert!(MAX_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
-/// A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
+/// The maximum of `proposal_bytes`. A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
 const MAX_PROPOSAL_BYTES: u64 = 7 << 20;
 const _: () = assert!(MAX_PROPOSAL_BYTES < MAX_BLOCK_BYTES as u64 / 2);
 
-/// The settings of a [`Host`](crate::host::Host). [`Config::new`] returns the defaults.
+/// The settings of a [`Host`](crate::host::Host), which runs all groups of one node. [`Config::new`] returns the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The id of this node.
     pub node: NodeId,
     /// The random id that this node's data directory got when it was created. It is 0 in tests without a data directory.
     pub incarnation: u64,
-    /// The newest command format version that this node's state machine supports. The state machine defines these versions,
-    /// starting at 1. A group may use a version only after its membership has recorded that all members support it.
+    /// The newest version of the commands' encoding that this node's state machine supports. The state machine defines these
+    /// versions, starting at 1. A group may use a version only after it has recorded that all its members support that version.
     pub command_format: u32,
     /// The number of shards, which are the event loops that run the groups. Default: the number of cores.
     pub shards: u32,
@@ -40,8 +43,8 @@ pub struct Config {
     pub limits: Limits,
     /// The maximum number of requests in a shard's inbox. Further requests are refused as busy.
     pub inbox_requests: usize,
-    /// The maximum number of peer messages in a shard's inbox. Further messages are dropped, and Raft resends them. A message that
-    /// wakes a quiesced (idle) replica is not resent, so it is kept for the next tick instead.
+    /// The maximum number of peer messages in a shard's inbox. Further messages are dropped, and Raft resends them. The exception
+    /// is a message that wakes an idle replica. It would not be resent, so it is kept and delivered at the next tick.
     pub inbox_messages: usize,
     /// A memory limit in bytes for all groups of this node together. It applies separately to each of these:
     ///
@@ -68,8 +71,8 @@ pub struct Config {
     pub entry_cache_bytes: usize,
     /// The timeout of a request that was forwarded to the leader, in ticks.
     pub forward_ticks: u32,
-    /// The ticks that a group's preferred leader waits before it requests the leadership, if another node was elected in its
-    /// absence. 0 disables this request.
+    /// The delay in ticks before a group's preferred leader asks for the leadership, if another node leads. Each group prefers one
+    /// voter, so that the leaders spread evenly over the nodes. 0 disables this balancing of leaders.
     pub lead_again_ticks: u32,
     /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
     pub seed: Option<u64>,
@@ -84,20 +87,20 @@ pub enum ConfigError {
     /// [`Config::tick`] is zero.
     #[error("the heartbeat period must be longer than zero")]
     ZeroTick,
-    /// One lost heartbeat must not start an election (Raft §5.6).
+    /// The election timeout is too short. One lost heartbeat must not start an election (Raft §5.6).
     #[error("the election timeout is {0} heartbeat periods: it must be at least 3")]
     ElectionTooShort(u32),
-    /// Every request would be refused.
+    /// [`Config::inbox_requests`] or [`Config::queue_bytes`] is so small that every request would be refused.
     #[error("inbox_requests must be at least 1, and queue_bytes at least the number of shards")]
     NoInbox,
     /// Lease reads need `check_quorum`. Without it, followers may vote for another candidate during the leader's lease.
     #[error("lease reads need check_quorum")]
     LeaseWithoutCheckQuorum,
-    /// `drift_ticks` is out of range. It must be at least 1, because a follower that counts ticks may wait up to one tick
-    /// less than the election timeout before it votes.
+    /// `drift_ticks`, the safety margin of a read lease, is out of range. It must be at least 1, because a follower that counts
+    /// ticks may wait up to one tick less than the election timeout before it votes.
     #[error("lease reads need drift_ticks of at least 1, and fewer than election_ticks: {0}")]
     LeaseDrift(u32),
-    /// The log would never be compacted, or a snapshot would be taken after each entry.
+    /// A snapshot setting is zero. The log would never be compacted, or a snapshot would be taken after each entry.
     #[error("snapshot_entries, snapshot_bytes and snapshot_threads must be at least 1")]
     NoSnapshots,
     /// A setting is so small that no work would progress, or so large that arithmetic with it would overflow.
@@ -125,7 +128,7 @@ impl Config {
             shards: u32::try_from(cores).unwrap_or(1),
             tick: Duration::from_millis(100),
             limits: Limits {
-                rest_ticks: 144_000, // an idle group suspends its heartbeats for up to four hours
+                rest_ticks: 144_000, // an idle group suspends its heartbeats for up to this many ticks: four hours
                 commit_notice: CommitNotice::OnDemand,
                 ..Limits::default()
             },
@@ -180,6 +183,7 @@ impl Config {
         let limits = &self.limits;
         let bytes = |bytes: usize| bytes as u64;
         let tick = self.tick.as_secs();
+        // `validate` has its own errors for a `tick` or `snapshot_threads` of zero, so their minimum here is 0.
         for (name, value, least, most) in [
             ("shards", self.shards.into(), 1, MAX_THREADS),
             (

@@ -1,4 +1,7 @@
 //! The errors of the [`Host`](crate::host::Host)'s methods. The variants tell the caller whether and where to retry.
+//!
+//! The host runs this node's replicas of many Raft groups. They all share one log on disk. After a failure of that log, the node is
+//! **fenced**: it serves nothing until it is restarted.
 
 use crate::config::ConfigError;
 use crate::raft::effects::Refusal;
@@ -31,7 +34,7 @@ pub enum ProposeError {
     /// The outcome is unknown: the proposal may or may not take effect.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
-    /// Not accepted: the local replica has lost its state and is waiting to get it back. Propose at another node.
+    /// Not accepted: the local replica has no usable state machine data at the moment. Propose at another node.
     #[error(
         "not accepted: group {0} has no usable state on this node at the moment, ask another node"
     )]
@@ -65,7 +68,7 @@ pub enum ChangeMembershipError {
     /// Not accepted. A retry is safe.
     #[error("not accepted: {0}")]
     NotAccepted(Refusal),
-    /// The change did not take effect and never will. The possible reasons are:
+    /// The leader has examined the change and rejected it, so it never takes effect. The possible reasons are:
     /// - Another change was in progress.
     /// - The change expected a different configuration, or is invalid for this membership.
     /// - The group would lack a working quorum afterwards.
@@ -98,10 +101,10 @@ pub enum ReadError {
     /// The request was not accepted. Retry it.
     #[error("cannot read: {0}")]
     Refused(#[from] Refusal),
-    /// No leader confirmed the read in time. Retry it.
+    /// The request timed out, because no leader confirmed the read. Retry it.
     #[error("no leader confirmed the read in time")]
     Lost,
-    /// The local replica has lost its state and is waiting to get it back. Read at another node.
+    /// The local replica has no usable state machine data at the moment. Read at another node.
     #[error("group {0} has no usable state on this node at the moment, ask another node")]
     Stateless(GroupId),
     /// The log has failed. This node serves nothing until it is restarted.
@@ -112,7 +115,7 @@ pub enum ReadError {
     Stopped,
 }
 
-/// Why a group was not started.
+/// Why a group was not bootstrapped, that is, created on this node with its initial members.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
@@ -142,7 +145,7 @@ pub enum BootstrapError {
     Stopped,
 }
 
-/// Why this node did not join a group in the requested role.
+/// Why this node did not join a running group. The caller lists members: this node with its requested role, and the peers to ask.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -215,7 +218,7 @@ pub enum RecoverError {
     Stopped,
 }
 
-/// Why a group's state cannot be exported.
+/// Why a group's state cannot be exported. An export reads the group's snapshot on this node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExportError {
@@ -237,7 +240,7 @@ pub enum ImportError {
     /// This node must be the only member. Otherwise two members could start from different states.
     #[error("a group is imported on one node alone: the others join it afterwards")]
     NotAlone,
-    /// The index or term of the exported state is zero or out of range.
+    /// The index or the term of the last entry that the exported state covers is zero or out of range.
     #[error("the copy does not say after which entry of which term it was made")]
     NoPosition,
     /// The state could not be written. No partial file remains.

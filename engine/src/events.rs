@@ -1,4 +1,4 @@
-//! The events that the engine reports about its groups, in the order in which they occurred.
+//! The events that the engine reports to the application about this node's Raft groups, in the order in which they occurred.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::types::{GroupId, Index, NodeId, Term};
 /// An event of one group on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
-    /// The replica has loaded its state and can serve. Reported once after each start, and again whenever the replica has
-    /// restored its state after a loss.
+    /// The replica has loaded its state machine's data and can serve. Reported once after each start, and again whenever the
+    /// replica has restored that data after a loss.
     MemberReady {
         /// The group.
         group: GroupId,
@@ -36,7 +36,7 @@ pub enum GroupEvent {
         /// `None`: no leader is known in that term.
         leader: Option<NodeId>,
     },
-    /// The replica has stopped because its state is unusable. It serves nothing until the next [`GroupEvent::MemberReady`]. Other
+    /// The replica has stopped because its data is unusable. It serves nothing until the next [`GroupEvent::MemberReady`]. Other
     /// groups are not affected.
     Halted {
         /// The group.
@@ -68,7 +68,7 @@ pub enum SnapshotEvent {
     Created,
     /// The files of an older snapshot were deleted.
     Compacted,
-    /// The first chunk is about to be sent to this peer.
+    /// The first chunk of the snapshot's file is about to be sent to this peer.
     SendStarted(NodeId),
     /// This peer has confirmed the whole file.
     SendCompleted(NodeId),
@@ -78,13 +78,13 @@ pub enum SnapshotEvent {
     Received(NodeId),
     /// The state machine was restored from the snapshot.
     Recovered,
-    /// Entries up to the index can no longer be read.
+    /// The group's log was compacted: the entries up to the index can no longer be read. Their disk space is freed later.
     LogCompacted,
-    /// The log has freed the disk space of all entries up to the index.
+    /// The log's storage layer has freed the disk space of all of the group's entries up to the index.
     LogDbCompacted,
 }
 
-/// Receives the events of all groups. It is called from a shard's loop, so it must not block.
+/// Receives the events of all groups. It is called from the event loops that run the groups, so it must not block.
 pub trait EventSink: Send + Sync + 'static {
     /// Receives the events of one loop iteration, in order.
     fn on_events(&self, events: Vec<GroupEvent>);

@@ -11,7 +11,8 @@ const _: () = assert!(ALIGN as u64 == PAGE_BYTES);
 /// A growable byte buffer whose content always starts at a page boundary in memory (see `O_DIRECT` in `open(2)`).
 #[derive(Debug, Default)]
 pub(crate) struct PageBuffer {
-    /// The alignment padding, followed by the content. The vector never grows beyond its capacity, so it is never reallocated.
+    /// The alignment padding, followed by the content. The vector must never reallocate itself, because that could break the
+    /// alignment. [`Self::reserve`] replaces it with a larger one instead.
     memory: Vec<u8>,
     /// The offset of the content in `memory`.
     start: usize,
@@ -24,6 +25,7 @@ impl PageBuffer {
         buffer
     }
 
+    /// Returns a buffer whose content is `bytes` zeros.
     pub(crate) fn zeroed(bytes: usize) -> Self {
         let mut memory = vec![0; bytes + ALIGN];
         let start = memory.as_ptr().align_offset(ALIGN);
@@ -36,7 +38,8 @@ impl PageBuffer {
         self.memory.truncate(self.start);
     }
 
-    /// Returns the bytes that fit without a new allocation. They are whole pages, so a batch's padding always fits.
+    /// Returns how many bytes of content fit without a new allocation. [`Self::reserve`] allocates whole pages, so the content can
+    /// be padded to a page boundary without another allocation.
     pub(crate) fn capacity(&self) -> usize {
         self.memory.capacity().saturating_sub(ALIGN)
     }

@@ -1,4 +1,7 @@
 //! The errors of opening, inspecting and repairing a log or a snapshot directory.
+//!
+//! All Raft groups of a node share one log. Its directory holds *segment* files, and each write to a segment is a *batch*. The
+//! directory's `IDENTITY` file records the node, the cluster, the format version and the log's random id, its *incarnation*.
 
 use std::path::PathBuf;
 
@@ -36,7 +39,7 @@ pub enum Error {
         found: u32,
         known: u32,
     },
-    /// The snapshots belong to another log, as its random id (incarnation) shows. That log is gone, so this node has lost its
+    /// The snapshots record another incarnation, so they belong to another log. That log is gone, so this node has lost its Raft
     /// votes. Restore that log, or delete the snapshot directory and let the node rejoin its groups.
     #[error(
         "the snapshots belong to a log with incarnation {found:016x}, this one has {expected:016x}"
@@ -74,23 +77,24 @@ pub enum Error {
     /// The file that records earlier repairs is corrupt. Restore it from a copy.
     #[error("the file REPAIR is damaged")]
     RepairFileDamaged,
-    /// These groups may have lost data too, but the repair request omits them. Nothing was changed.
+    /// A repair request must name exactly the groups to quarantine. It omits these groups, which may have lost data too. Nothing was
+    /// changed.
     #[error(
         "these groups may have lost something, and must be quarantined too: {}",
         format_groups(groups)
     )]
     NotNamed { groups: Vec<GroupId> },
-    /// The repair request names these groups, but they are intact (not "hurt"). Nothing was changed.
+    /// The repair request names these groups, but they have lost no data. Nothing was changed.
     #[error(
         "these groups have lost nothing, and must not be quarantined: {}",
         format_groups(groups)
     )]
     NotHurt { groups: Vec<GroupId> },
-    /// A segment that the last batch still needs is gone. Restore the file.
+    /// The file of a segment that the log still needs is gone. Restore the file.
     #[error("segment {segment} is needed and missing")]
     MissingSegment { segment: SegmentId },
     /// A segment file's length has changed since its creation. Batches may have been lost without a trace. Restore the file.
-    /// Otherwise the only safe course is to let the node rejoin its groups with an empty directory.
+    /// If that is impossible, the only safe course is to let the node rejoin its groups with an empty directory.
     #[error(
         "segment {segment}: the file has {bytes} bytes, and {} when it was made: restore it, or let the node \
          join its groups anew with an empty directory",

@@ -1,17 +1,28 @@
 //! The on-disk format of a segment. No other module encodes or decodes it.
 //!
-//! A *segment* is one file of the log, and a *batch* is one write to it. A batch has a [`Header`], then the *bodies*, which are
-//! blocks of Raft entries, and then the *items*. Each [`Item`] is one change of one group, and may refer to a body.
+//! All Raft groups of a node share one log. A *segment* is one file of that log, and a *batch* is one write to a segment. A batch
+//! has a [`Header`], then the *bodies*, and then the *items*. Each body is a [`Block`], a run of Raft entries with its own checksum.
+//! Each [`Item`] is one change of one group, and may refer to a body.
 //!
 //! ```text
-//! segment: | batch | batch | … | zeros, or a dead batch of an earlier use of the file |
-//! batch, from a 4 KiB page boundary to the next, little endian:
-//! 0       4            8           12      16         24        32               40       48       52      56
-//! | magic | header crc | batch crc | items | sequence | segment | synced through | oldest | bodies | items | file bytes
-//! |                                  count                                         segment  bytes    bytes   to 64
-//! | bodies: entry blocks, as their leader encoded them or compressed | items | zeros to the page's end |
-//! item: | u8 kind | u32 group | fields of the kind |
+//! segment: | batch | batch | … | zeros, or leftovers from an earlier use of the file |
+//! batch:   | header | bodies | items | zeros up to the next 4 KiB page boundary |
+//! item:    | u8 kind | u32 group | fields of the kind |
+//!
+//! header:  offset  field
+//!               0  u32 magic
+//!               4  u32 header checksum
+//!               8  u32 batch checksum
+//!              12  u32 item_count
+//!              16  u64 sequence
+//!              24  u64 segment id
+//!              32  u64 synced_through
+//!              40  u64 oldest
+//!              48  u32 bodies_bytes
+//!              52  u32 items_bytes
+//!              56  u64 file_bytes
 //! ```
+//! - All integers are little endian.
 //! - Both checksums are seeded with the log's random id (its *incarnation*) and the segment's id. Each reuse of a file gets a
 //!   higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can imitate
 //!   a batch.
@@ -24,8 +35,8 @@
 //! - The bodies precede the items, so a block's offset is known while the batch still grows.
 //! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
 //!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
-//! - With LZ4 enabled, a body is stored compressed if that is shorter. Its item then has both the
-//!   stored and the original length, and the block's checksum still covers the uncompressed bytes.
+//! - A block is normally stored as its leader encoded it. With LZ4 enabled, it is stored compressed if that is shorter. Its item
+//!   then has both the stored and the original length, and the block's checksum still covers the uncompressed bytes.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -40,7 +51,7 @@ use crate::buffer::PageBuffer;
 use crate::pack;
 use crate::segment::SegmentId;
 
-/// The version of this format, stored in the identity file.
+/// The version of this format. It is stored in the log directory's `IDENTITY` file.
 pub const FORMAT_VERSION: u32 = 1;
 /// The page size in bytes. Each batch starts at a multiple of it.
 pub const PAGE_BYTES: u64 = 4096;
@@ -80,7 +91,7 @@ pub(crate) struct Header {
     pub(crate) sequence: u64,
     /// All batches up to this sequence were durable before this one was written.
     pub(crate) synced_through: u64,
-    /// The oldest segment with live records. Older segments may have been freed.
+    /// The oldest segment that the log still needs. Older segments may have been freed.
     pub(crate) oldest: SegmentId,
     pub(crate) item_count: u32,
     pub(crate) bodies_bytes: u32,
@@ -184,7 +195,7 @@ pub(crate) fn seal(buffer: &mut PageBuffer, items: &[u8], header: &Header, gener
     buffer.resize(padded);
 }
 
-/// The description of a block in an item. The block itself is among the batch's bodies.
+/// The fields that an item stores about its block. The block itself is among the batch's bodies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockItem {
     pub(crate) first: Index,
@@ -223,7 +234,7 @@ impl BlockItem {
 pub(crate) enum Item {
     /// Removes the group and all its data.
     Remove,
-    /// Sets the group's description, which is the engine's metadata and opaque to the log.
+    /// Sets the group's metadata. The Raft engine supplies these bytes, and the log does not interpret them.
     Meta(Bytes),
     /// Discards the entries up to `index`. `term` is the term of that entry, or zero if it is unknown.
     CompactTo { index: Index, term: Term },
@@ -249,6 +260,7 @@ pub(crate) struct Checkpoint {
 }
 
 impl Item {
+    /// Returns the byte that identifies the item's kind on disk.
     fn kind(&self) -> u8 {
         match self {
             Self::Remove => 1,
@@ -264,7 +276,7 @@ impl Item {
         }
     }
 
-    /// Returns the description of the item's block, if it has one.
+    /// Returns the fields of the item's block, if it has one.
     pub(crate) fn block(&self) -> Option<BlockItem> {
         match self {
             Self::Append(block) | Self::Moved(block) => Some(*block),
@@ -472,7 +484,8 @@ impl Batch {
         Self::decode_without(bytes, generation, &[])
     }
 
-    /// Decodes a batch as [`Self::decode`] does, but does not verify the blocks at `skipped_offsets`.
+    /// Decodes a batch as [`Self::decode`] does, but without verifying the blocks at `skipped_offsets`. The caller passes the blocks
+    /// that a repair of the log has already recorded as lost.
     pub(crate) fn decode_without(
         bytes: &Bytes,
         generation: Generation,

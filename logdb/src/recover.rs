@@ -1,10 +1,14 @@
-//! Recovery: rebuilds the index from the segments, and distinguishes a torn tail from corruption.
+//! Recovery: reads the log at startup and rebuilds its in-memory [`Index`]. It distinguishes a write that a crash has interrupted (a
+//! *torn tail*) from corruption.
+//!
+//! The log is a series of *segment* files, which all Raft groups of a node share. A segment holds *batches*. Each batch is one write,
+//! with a sequence number, a header, and *items* that each change one group. The newest segment in use is the *active* one.
 //!
 //! ```text
 //! segments  … | 5 full ▏end | 6 batch batch ▏torn      | 7 preallocated, empty |
 //! ```
-//! The log is a series of *segment* files, which hold numbered *batches*. Each batch starts with a header. Here segment 6
-//! continues with the next sequence number after segment 5, so nothing is missing. Its last batch is torn, and is discarded.
+//! Here segment 6 continues with the next sequence number after segment 5, so nothing is missing. Its last batch is torn, and is
+//! discarded.
 //!
 //! After corruption, an operator can run a *repair* ([`crate::repair_file`]). It records the corrupt regions as *holes*, which
 //! recovery skips. It also *quarantines* the affected groups, which discards their entries so that they get them from their peers.
@@ -15,17 +19,18 @@
 //! - Each header records the newest batch that was synced before it. An invalid batch is a **torn tail** only if no later header
 //!   shows that it was synced. A flipped bit therefore never silently shortens the log (FAST'18, "Protocol-Aware Recovery").
 //!   Any other invalid batch is **corruption**: recovery reports its location, fails, and changes nothing in the directory.
-//! - The last batch has no later header, so recovery discards it if it is invalid. To protect it, the log appends an empty batch
-//!   after one idle second, and at a clean shutdown.
-//! - A file is synced and dropped from the page cache before it is read. Otherwise: 1. a process dies between a write and its
-//!   sync, or after a failed sync; 2. the next process reads the batch from the page cache and relies on it; 3. power fails, and
-//!   the batch has never reached the disk.
-//! - A segment with an *index file* (a summary of its batches) is not read. After a clean shutdown, the log ends where its last
-//!   index file ends, and any bytes in later, preallocated segments were never part of the log.
+//! - The last batch has no later header, so its corruption would look like a torn tail. The log therefore appends an empty batch
+//!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
+//! - A file is synced and dropped from the page cache before it is read. A process may have died between a write and its sync, or
+//!   after a failed sync. Recovery would otherwise rely on a batch that is only in the page cache, and a power failure would lose it.
+//! - A segment may have an *index file*, a summary of its batches on disk. Recovery then reads that file instead of the segment.
+//!   After a clean shutdown, the log ends where its last index file ends. Any bytes in later, preallocated segments were never part
+//!   of the log.
 //! - The newest header names the oldest needed segment, but corruption may hide that header. If a segment seems to be missing,
-//!   recovery therefore reads all headers of all segments, and uses the highest value. Otherwise: 1. a page of the active segment
-//!   becomes corrupt; 2. the batches before it require segment 3, which has been freed since; 3. the error asks the operator to
-//!   restore that file, and does not mention the corruption.
+//!   recovery therefore reads all headers of all segments, and uses the highest segment id that they name. Otherwise:
+//!   1. a page of the active segment becomes corrupt;
+//!   2. the batches before that page require segment 3, which has been freed since;
+//!   3. the error asks the operator to restore that file, and does not mention the corruption.
 //! - A discarded tail is zeroed and synced before the log is used, so that a second recovery has the same result. Otherwise:
 //!   1. a torn batch is discarded;
 //!   2. a shorter batch with the same sequence number replaces it;
@@ -50,6 +55,7 @@ pub(crate) struct Scan {
     pub(crate) index: Index,
     /// The segments in use, the active one last; empty in a new directory.
     pub(crate) table: SegmentTable,
+    /// The sequence number of the last batch scanned so far, or 0 if there is none.
     pub(crate) last_sequence: u64,
     /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
@@ -66,6 +72,7 @@ pub(crate) struct Scan {
     pub(crate) is_closed: bool,
     /// The index file of each segment in use, oldest first. The list is empty if the log has repairs.
     pub(crate) index_files: Vec<IndexedSegment>,
+    /// Whether the scan builds an index file for each segment that it has to read.
     builds_index_files: bool,
 }
 
@@ -82,7 +89,8 @@ pub(crate) struct IndexedSegment {
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
-    /// Adds the next segment to `index_files`. To save memory, it frees the contents that are already on disk or exceed the limit.
+    /// Adds the next segment to `index_files`. To save memory, it empties the earlier index files that are already on disk, and
+    /// those beyond [`MAX_UNWRITTEN_INDEX_FILES`].
     fn begin_segment(&mut self, next: IndexedSegment) {
         if let Some(last) = self.index_files.last_mut()
             && last.is_stored
@@ -103,7 +111,7 @@ impl Scan {
 /// Reads the segments of a log, without changing them.
 pub(crate) struct Scanner<'a> {
     pub(crate) disk: &'a dyn Disk,
-    /// The random id of the log's directory, which seeds the checksums.
+    /// The random id of the log's directory, which seeds the checksums together with the segment's id.
     pub(crate) incarnation: u64,
     pub(crate) access: Access,
     /// Whether index files are read instead of their segments. Tools that verify every byte ignore them.
@@ -182,8 +190,10 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
+        // `newest` is the open reader of the last batch's segment. The loop below reuses it.
         let (mut oldest, mut newest) = self.oldest_needed(&ids, &repairs)?;
         if !ids.is_empty() && !ids.contains(&oldest.unwrap_or(SegmentId(1))) {
+            // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it.
             oldest = oldest.max(self.oldest_of_all_headers(&ids)?);
             newest = None;
         }
@@ -215,6 +225,7 @@ impl Scanner<'_> {
                 });
             }
             expected_id = id.next();
+            // The segments after a clean shutdown should be unused.
             if scan.is_closed {
                 if !self.begins_with_header(id)? {
                     scan.empty.push(id);
@@ -223,7 +234,7 @@ impl Scanner<'_> {
                 scan.is_closed = false; // the log continued, although the index file says that it was closed
             }
             let is_first = end.is_none();
-            // The index file replaces the segment only if it continues the log, and no batch follows the ones that it lists.
+            // The index file is used only if its first batch continues the log, and the segment has no batch after the listed ones.
             if let Some(stored) = self.index_file(id, &scan.repairs)
                 && scan.empty.is_empty()
                 && is_next(&scan, stored.index_file.first_sequence(), is_first)
@@ -234,6 +245,7 @@ impl Scanner<'_> {
             }
             let newest = newest.take_if(|newest| newest.generation.segment == id);
             let reader = newest.map_or_else(|| self.load(id), Ok)?;
+            // The flag is false if this is the first segment, and it has no valid batch.
             match self.scan_segment(&mut scan, &reader, end)? {
                 (next_end, true) => end = Some(next_end),
                 (last_end, false) if is_first && oldest.is_some() => {
@@ -242,11 +254,13 @@ impl Scanner<'_> {
                 (last_end, false) => end = Some(last_end),
             }
         }
+        // The log has batches, but the loop has found none of the segments that it needs.
         if oldest.is_some() && expected_id == scan.oldest {
             return Err(Error::MissingSegment {
                 segment: expected_id,
             });
         }
+        // `through` is the sequence number of the log's last batch at the time of a repair.
         if scan.last_sequence < scan.repairs.through()
             && let Some(end) = end
         {
@@ -360,6 +374,8 @@ impl Scanner<'_> {
 
     /// Applies a segment's batches to `scan`, and returns where the log ends so far. `before` is the previous end, or `None`
     /// for the first segment. The flag is false if this is the first segment and it has no valid batch.
+    ///
+    /// The scan stops where the next batch is missing or invalid. That is corruption if a later header shows that it was synced.
     fn scan_segment(
         &self,
         scan: &mut Scan,
@@ -405,10 +421,12 @@ impl Scanner<'_> {
             (Some(before), 0) if is_proven_durable => Err(corrupt(before)),
             (_, _) if is_proven_durable => Err(corrupt(here)),
             (Some(before), 0) => {
+                // This segment has no batch, so the log still ends in an earlier one.
                 scan.empty.push(id);
                 Ok((before, true))
             }
             (None, 0) => {
+                // The first segment has no batch. A new log starts like this, and its first batch will have the number 1.
                 scan.table.push(new_segment(reader, 1));
                 Ok((here, false))
             }

@@ -1,9 +1,13 @@
 //! The table of the segments in use, which locates each batch and counts each segment's live bytes.
 //!
 //! A segment is a log file that holds batches. A batch is one durable write, and each of its items is one change of one group. New
-//! batches go to the newest segment, which is called *active*.
+//! batches go to the newest segment, which is called *active*. All older segments are called *full*. A full segment is opened when it
+//! is read, and is then memory-mapped if possible.
 //!
-//! An item is *live* until a later item supersedes it. A segment without live items can be freed.
+//! An item is *live* until a later item supersedes it. A segment without live items can be freed. *Compaction* is the background
+//! work that frees segments, after it has copied any live items of the oldest one to the active one.
+//!
+//! Batches have consecutive sequence numbers. A parameter named `durable` is the sequence number of the newest durable batch.
 //!
 //! Invariant: neither segment ids nor batch sequence numbers have gaps. A batch is therefore found by its sequence number alone,
 //! at a cost of four bytes of memory for each batch.
@@ -50,6 +54,7 @@ impl fmt::Display for SegmentId {
 /// One segment in use.
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
+    /// The file handle and the memory map, while the segment is open.
     opened: RefCell<OpenSegment>,
     pub(crate) file_bytes: u64,
     /// The sequence number of its first batch.
@@ -109,7 +114,7 @@ pub(crate) enum Contents {
     Mapped(Map, Arc<dyn DiskFile>),
     /// The file alone, from which reads are copied.
     InFile(Arc<dyn DiskFile>),
-    /// The segment cannot be opened.
+    /// Opening the segment has failed with this error.
     Closed(Arc<io::Error>),
 }
 
@@ -126,13 +131,14 @@ pub(crate) struct SegmentTable {
     superseded_bytes: u64,
     /// The disk on which full segments are opened. It is `None` during recovery, when no entries are read.
     disk: Option<Arc<dyn Disk>>,
+    /// The maximum number of full segments that are open at the same time.
     max_open: usize,
     /// Full segments that are open.
     open: RefCell<Vec<SegmentId>>,
     /// The number of reads of full segments, which serves as the clock for closing the least recently read one.
-    reads: Cell<u64>,
+    read_clock: Cell<u64>,
     /// The lock of the log's directory. Each memory map holds it, so that no other process changes a mapped file.
-    guard: Option<Arc<dyn Send + Sync>>,
+    dir_lock: Option<Arc<dyn Send + Sync>>,
     /// Whether the log is closed. Reads then copy from the file, and create no maps.
     is_closed: bool,
 }
@@ -146,6 +152,7 @@ struct Unwritten {
 }
 
 impl SegmentTable {
+    /// Adds a segment as the new active one, and closes the file of the previous one.
     pub(crate) fn push(&mut self, segment: Segment) {
         if let Some(last) = self.segments.back() {
             assert!(last.id.next() == segment.id, "segment ids are gapless");
@@ -169,8 +176,8 @@ impl SegmentTable {
         active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
     }
 
-    /// Skips a corrupt range that a log repair has discarded (a hole). The range ends at offset `end` of the active segment, and
-    /// held the batches `sequences`.
+    /// Advances the active segment to offset `end`, past a *hole*: a corrupt range that an operator's repair of the log has
+    /// discarded. The hole held the batches `sequences`.
     pub(crate) fn skip(&mut self, sequences: std::ops::Range<u64>, end: u64) {
         for sequence in sequences {
             self.place(sequence, 0); // a lost batch has no live items, so it is never read
@@ -180,20 +187,20 @@ impl SegmentTable {
         active.end = end;
     }
 
-    /// Sets the disk from which full segments are read.
+    /// Sets the disk from which full segments are read, and the limit of open segments. Reads nothing itself.
     pub(crate) fn read_from(&mut self, disk: Arc<dyn Disk>) {
         self.disk = Some(disk);
         self.max_open = open_segments::max_open();
     }
 
     /// Sets the directory lock that each new memory map holds.
-    pub(crate) fn guard_maps(&mut self, guard: Arc<dyn Send + Sync>) {
-        self.guard = Some(guard);
+    pub(crate) fn guard_maps(&mut self, dir_lock: Arc<dyn Send + Sync>) {
+        self.dir_lock = Some(dir_lock);
     }
 
     /// Drops all maps and the directory lock. Later reads copy from the files. A reader keeps its map until it drops its bytes.
     pub(crate) fn release_maps(&mut self) {
-        self.guard = None;
+        self.dir_lock = None;
         self.is_closed = true;
         for segment in &self.segments {
             segment.opened.borrow_mut().release_map();
@@ -206,8 +213,8 @@ impl SegmentTable {
             return Ok(self.active_file());
         }
         let mut opened = segment.opened.borrow_mut();
-        self.reads.set(self.reads.get() + 1);
-        opened.last_read = self.reads.get();
+        self.read_clock.set(self.read_clock.get() + 1);
+        opened.last_read = self.read_clock.get();
         let is_new = opened.file().is_none();
         let file = opened.open(|| {
             let disk = self
@@ -251,7 +258,7 @@ impl SegmentTable {
         if self.is_closed || segment.id == self.active().id {
             return Contents::InFile(file);
         }
-        match segment.opened.borrow_mut().map(self.guard.as_ref()) {
+        match segment.opened.borrow_mut().map(self.dir_lock.as_ref()) {
             Ok(Some(map)) => Contents::Mapped(map, file),
             Ok(None) => Contents::InFile(file),
             Err(error) => {
@@ -332,7 +339,8 @@ impl SegmentTable {
     /// Returns whether compaction may have work. The result is true in two cases:
     ///
     /// - Batch `compact_after` has become durable. This is reported only once.
-    /// - A segment is older than `oldest_published`, the oldest needed segment according to the newest durable batch header.
+    /// - A segment in the table is older than `oldest_published`. Each batch's header names the oldest segment that the log still
+    ///   needs, and `oldest_published` is that value in the newest durable batch.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,

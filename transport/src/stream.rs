@@ -1,9 +1,9 @@
-//! The byte stream of a connection, either plaintext or TLS.
+//! The byte stream of a connection between two nodes, either plaintext or TLS.
 //!
 //! Invariants:
 //! - All written bytes have been passed to the socket when a write returns.
 //! - A TLS connection that ends without `close_notify` is treated as a normal end of stream. Truncation is still detected,
-//!   because each frame carries its length.
+//!   because the protocols on this stream send frames that carry their length.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
@@ -27,8 +27,8 @@ use crate::error::Error;
 use crate::hosts::PeerCheck;
 use crate::socket;
 
-/// The limit for unsent bytes in the kernel's socket buffer. A heartbeat waits behind them regardless of its priority. By
-/// default the kernel buffers up to 4 MiB, which takes 3 s on a link of 10 Mbit/s.
+/// The limit for unsent bytes in the kernel's socket buffer. A Raft heartbeat cannot overtake those bytes, so they must be few. By
+/// default the kernel buffers up to 4 MiB, which take 3 s to send on a link of 10 Mbit/s.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES: u32 = 256 << 10;
 /// The size of the read buffer below TLS. Without it, TLS reads only 4 KiB with each system call.
@@ -47,7 +47,7 @@ pub struct Stream {
     pub remote: IpAddr,
     /// The certificate chain that the peer presented, beginning with the leaf.
     pub(crate) chain: Vec<CertificateDer<'static>>,
-    /// Whether the peer's certificate must name its node id.
+    /// Whether the peer's certificate must name its node id. Other settings identify a peer by its host, or not at all.
     must_name_node: bool,
 }
 
@@ -79,7 +79,8 @@ impl Stream {
         let name = ServerName::try_from("multiraft").expect("a name");
         let tls_config = certificates.current();
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        // A node may have separate certificates for outgoing connections (`dialling`).
+        // If this node has separate certificates for outgoing connections (`dialling`), use their connector. `current` returns the
+        // TLS configuration for the certificates that were loaded last.
         let connector = tls_config
             .dialling
             .map_or(tls_config.connector, |own| own.current().connector);
@@ -132,7 +133,7 @@ impl Stream {
         }
     }
 
-    /// Checks that the peer's certificate names `node`, if certificates identify nodes.
+    /// Checks that the peer's certificate names `node` of this cluster. Always succeeds unless the settings require such a name.
     ///
     /// # Errors
     /// The certificate is missing, or names another node.
@@ -186,7 +187,7 @@ impl Writer {
         self.drain(&mut pieces.into()).await
     }
 
-    /// Like [`Self::send_pieces`], but cancel-safe: a dropped future leaves the unsent bytes in `pieces`.
+    /// Writes all pieces like [`Self::send_pieces`], but is cancel-safe: a dropped future leaves the unsent bytes in `pieces`.
     pub(crate) async fn drain(&mut self, pieces: &mut VecDeque<Bytes>) -> Result<(), Error> {
         match self {
             Self::Plain(writer) => write_pieces(writer, pieces).await,
@@ -201,6 +202,7 @@ impl Writer {
 /// The maximum number of buffers in one vectored write.
 const MAX_PIECES: usize = 64;
 
+/// Writes all pieces with vectored writes, and removes the written bytes from `pieces` after each write.
 async fn write_pieces(
     writer: &mut (impl AsyncWrite + Unpin),
     pieces: &mut VecDeque<Bytes>,

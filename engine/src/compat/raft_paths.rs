@@ -1,4 +1,7 @@
-//! Re-exports that keep the released module paths below [`crate::raft`] valid after their code has moved.
+//! Keeps the public paths of earlier releases valid, such as `raft::recovery::Seen`, so that existing applications still compile.
+//!
+//! The code has moved to [`crate::raft::extensions`], and some types have new names. [`crate::raft`] re-exports each module below.
+//! The empty modules export no items, and remain only so that an import of the module itself compiles.
 
 /// The versions of a group's commands.
 pub mod formats {

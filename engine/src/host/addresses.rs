@@ -1,7 +1,8 @@
 //! The addresses of this node's peers, collected from the memberships of all its groups.
 //!
-//! Groups can disagree: one was created with a wrong address, or two spell a host name differently. The transport therefore
-//! gets all addresses of a peer, ordered by the number of groups that list them. It forgets a peer that no group lists.
+//! Groups can disagree: one was created with a wrong address, or two spell a host name differently. The transport, which connects
+//! to the peers, therefore gets all addresses of a peer, ordered by the number of groups that list them. The transport is told to
+//! forget a peer that no group lists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ pub(super) struct AddressBook {
 
 #[derive(Default)]
 struct Entries {
+    /// The peer list of each group.
     groups: BTreeMap<GroupId, Arc<[(NodeId, PeerAddress)]>>,
     /// Lets groups with equal peer lists share one allocation.
     lists: Interner<[(NodeId, PeerAddress)]>,

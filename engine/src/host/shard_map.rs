@@ -1,5 +1,5 @@
 //! Maps each group to its shard, the event loop that runs it. The shard is the group id modulo the number of shards, unless the
-//! group has been moved.
+//! group has been moved to another shard to balance the load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +18,7 @@ pub(super) struct ShardMap {
 }
 
 impl ShardMap {
-    /// Returns a group's shard.
+    /// Returns a group's shard. It takes no lock as long as no group has ever moved.
     pub fn get(&self, group: GroupId, shard_count: usize) -> usize {
         let default_shard = group.0 as usize % shard_count;
         if self.move_count() == 0 {
@@ -43,7 +43,8 @@ impl ShardMap {
         )
     }
 
-    /// Assigns a group to `shard`. `transfer` moves the group while the map is locked.
+    /// Assigns a group to `shard`. The callback `transfer` hands the group to that shard. It runs while the map is locked, so
+    /// [`Self::with_shard_of`] queues no input in between.
     pub fn set(&self, group: GroupId, shard: usize, shard_count: usize, transfer: impl FnOnce()) {
         let mut moved = self.moved.write();
         transfer();

@@ -24,17 +24,22 @@ impl<M: StateMachine> Host<M> {
         all
     }
 
-    /// Returns a summary of every group, sorted by id. This is cheap enough for periodic monitoring. `reached` lists the peers
-    /// that the caller considers reachable.
-    pub async fn survey(&self, reached: &[NodeId]) -> Vec<GroupSummary> {
+    /// Returns a summary of every group, sorted by id. This is cheap enough for periodic monitoring.
+    ///
+    /// `reachable_peers` lists the peers that the caller considers reachable. Each summary uses the list to report whether its group
+    /// has a quorum, and whether all members are reachable.
+    pub async fn survey(&self, reachable_peers: &[NodeId]) -> Vec<GroupSummary> {
         let mut all = self
-            .query_shards(|_, reply| Some(ShardInput::Survey(reached.to_vec(), reply)))
+            .query_shards(|_, reply| Some(ShardInput::Survey(reachable_peers.to_vec(), reply)))
             .await;
         all.sort_by_key(|summary| summary.group);
         all
     }
 
-    /// Queries the shards, and repeats the query if a group has moved between them meanwhile.
+    /// Queries the shards, and concatenates their responses. `request(shard_id, reply)` returns the query for one shard, or `None`
+    /// to skip that shard.
+    ///
+    /// Load balancing can move a group to another shard, so a query could miss it. The query is repeated if any group has moved.
     async fn query_shards<T: Send + 'static>(
         &self,
         request: impl Fn(usize, Reply<Vec<T>>) -> Option<ShardInput<Proposal<M>, Read>>,

@@ -1,4 +1,7 @@
 //! Spawns the host's threads, handles their panics, and runs the threads that read old log entries.
+//!
+//! The [`Host`] runs all Raft groups of one node. It spreads them over several event loops, called **shards**. Each shard takes its
+//! inputs from a queue, its **mailbox**. It passes committed entries to its **apply stage**, which runs the state machine.
 
 use std::fmt;
 use std::io;
@@ -10,20 +13,20 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// The role of one of the host's threads. A shard is an event loop that runs many groups.
+/// The role of one of the host's threads.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Thread {
     /// Runs the groups of this shard.
     Shard(usize),
-    /// Applies the committed entries of this shard.
+    /// Runs the apply stage of this shard.
     Applier(usize),
-    /// Works on snapshots.
+    /// Writes and restores snapshots. The field numbers the threads of this kind.
     Snapshots(u32),
     /// Works on the snapshots of small groups.
     SmallSnapshots,
-    /// Reads old entries from the log.
+    /// Reads old entries from the log. The field numbers the threads of this kind.
     Reader(u32),
-    /// Calls [`StateMachine::on_time`], and balances the shards.
+    /// Calls [`StateMachine::on_time`], and moves groups between the shards to balance their load.
     Timer,
 }
 
@@ -40,7 +43,7 @@ impl fmt::Display for Thread {
     }
 }
 
-/// Stops the node from serving if its thread panics. Otherwise:
+/// Stops the whole node from serving if the thread that holds this guard panics. Without the guard, this could happen:
 ///
 /// 1. An assertion fails in one group, which ends the shard's thread.
 /// 2. Requests for the shard's other groups still enter its mailbox.
@@ -103,6 +106,7 @@ impl<M: StateMachine> Inner<M> {
             // These threads have no mailbox to close.
             Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Timer => {}
         }
+        // The shards treat the panic like a failure of the log (`Fenced`): they serve nothing until the node is restarted.
         let reason = io::Error::other(format!("the thread {thread} died"));
         self.on_fatal_error(&LogError::Fenced(Arc::new(reason)));
     }

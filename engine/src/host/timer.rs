@@ -1,11 +1,13 @@
 //! The timer thread: calls [`StateMachine::on_time`] periodically, and proposes the commands that it returns, such as the expiry
 //! of a client's lease. This work has its own thread, because a state machine may inspect thousands of groups in each call.
 //!
-//! A command is proposed only after a read index request (thesis §6.4) has shown that the group still has its quorum. Otherwise:
+//! A command is proposed only after it is **confirmed**: a read index request (Raft thesis §6.4) has shown that the group still has
+//! its quorum. Without that check, this could happen:
 //!
 //! 1. A leader loses its quorum, and a client's lease expires because it cannot be renewed.
-//! 2. The leader logs the expiry.
+//! 2. The leader appends the expiry to its log.
 //! 3. The quorum returns, elects the same node, and commits that entry.
+//! 4. The client loses its lease, although it had no chance to renew it.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -27,7 +29,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
 /// How often pending read indexes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Commands are dropped if their read index takes longer.
+/// Commands are dropped if they are not confirmed within this time.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Commands of one group that wait for a read index.
@@ -52,8 +54,9 @@ impl<M: StateMachine> Inner<M> {
             balancer.rebalance(self); // moves groups from the busiest shard (event loop) to the least busy one
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
             if now - interval_start > STALL_THRESHOLD || !has_space {
-                // Clients could not renew their leases during this interval. A lease's timeout counts from the start of this
-                // node's leadership at the earliest, so resetting that start gives each lease its full time again.
+                // The process was stalled or the log's disk is full, so clients may have been unable to renew their leases.
+                // `leading` records since when this node leads each group, and no lease's timeout starts before that time.
+                // `begin_anew` sets these times to now, which gives each lease its full duration again.
                 self.leading.begin_anew();
                 continue;
             }
@@ -107,12 +110,13 @@ impl<M: StateMachine> Inner<M> {
     fn propose_confirmed(&self, confirmed: &mut UnconfirmedCommands) {
         let has_leadership_changed = match self.leading.since(confirmed.group) {
             Some(leading_since) => leading_since > confirmed.requested_at,
-            None => confirmed.was_leading,
+            None => confirmed.was_leading, // this node does not lead now
         };
         if has_leadership_changed {
             return;
         }
         for command in confirmed.commands.drain(..) {
+            // Nobody waits for the result, so the channel's receiver is dropped at once.
             let no_client = Client {
                 response: oneshot::channel().0,
                 timeline: None,

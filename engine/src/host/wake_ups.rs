@@ -1,10 +1,10 @@
 //! Keeps the wake-up messages that did not fit into the full inbox of a shard (an event loop), until the shard's next tick.
 //!
 //! The replicas of an idle group sleep: they exchange no heartbeats and start no elections. A wake-up message ends that state.
-//! Raft repeats all other messages, but a wake-up is sent only once, so it must not be dropped. Otherwise:
+//! Raft repeats all other messages, but a wake-up is sent only once, so it must not be dropped. If it were, this could happen:
 //!
 //! 1. A leader tells its followers to sleep.
-//! 2. The leader steps down while one follower's inbox is full.
+//! 2. The leader steps down and sends a wake-up, which one follower drops because its inbox is full.
 //! 3. That follower stays asleep although it has no leader.
 
 use std::collections::BTreeMap;
@@ -36,6 +36,7 @@ impl WakeUps {
         kept
     }
 
+    /// Removes and returns all pending wake-ups.
     pub fn take(&self) -> Vec<Envelope> {
         let pending = std::mem::take(&mut *self.0.lock());
         pending.into_values().collect()

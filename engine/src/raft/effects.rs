@@ -1,7 +1,9 @@
 //! The interface between the Raft core and its driver: [`Input`] goes in, and [`Effects`] come out.
 //!
-//! The core performs no I/O. Its driver writes to the log, sends messages and runs the state machine. The driver reports each
-//! completion as a further input.
+//! The **core** ([`super::Group`]) implements Raft for one replica, and performs no I/O. The **driver** is the code that calls the
+//! core. It writes to the log, sends messages and runs the state machine. It reports each completion as a further input.
+//!
+//! "Raft §" cites the Raft paper, and "thesis §" cites Ongaro's dissertation.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +17,10 @@ use crate::block::Block;
 use crate::traits::{GroupWrite, LogError, PeerAddress};
 use crate::types::{Index, Moment, NodeId, Term};
 
-/// The metadata of a snapshot, which holds the state after a log entry (Raft §7).
+/// The metadata of a snapshot (Raft §7). The snapshot's data, the state machine's state after one log entry, is not included.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last entry that it covers.
+    /// The index of the last entry that the snapshot covers.
     pub index: Index,
     /// The term of that entry.
     pub term: Term,
@@ -39,7 +41,8 @@ pub trait Source {
         max_bytes: usize,
     ) -> Result<Vec<Block>, LogError>;
 
-    /// Returns the newest snapshot, if it covers the entry at `from`. After `None`, the driver must arrange for such a snapshot.
+    /// Returns the newest snapshot, if it covers the entry at `from`. If the result is `None`, the driver must create such a
+    /// snapshot.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot>;
 }
 
@@ -74,7 +77,8 @@ pub enum Input {
     /// One tick of the logical clock has passed.
     Tick,
     /// A reading of the monotonic clock, for read leases. Ticks do not suffice, because they stop while the process is paused.
-    /// The driver must read the clock after the arrival of any request that it passes in after this input.
+    ///
+    /// The reading applies to the requests that follow this input. The driver must take it after those requests have arrived.
     Time(Moment),
     /// A message from a peer. Only its encoding has been validated.
     Message(Envelope),
@@ -100,7 +104,7 @@ pub enum Input {
         /// The caller's request number, which must increase.
         request: u64,
     },
-    /// The write with this number, and all before it, are on stable storage.
+    /// The write with this number ([`Effects::write`]), and all before it, are on stable storage.
     Durable(u64),
     /// The driver has reached this configuration change among the entries to apply. The change now takes effect.
     ConfChange(Index, Box<ConfChange>),
@@ -108,14 +112,15 @@ pub enum Input {
     Applied(Index),
     /// The log may discard the entries up to this index, or up to the applied index if that is lower.
     Compact(Index),
-    /// Makes this node ask to join or to leave the group. The replica repeats the request until it succeeds, or until the input
-    /// is `None`.
+    /// `Wish(Some(desired))` makes the replica ask to join or to leave the group. It repeats that request until it succeeds.
+    /// `Wish(None)` cancels the request.
     Wish(Option<DesiredMembership>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
     /// Transfers the leadership to this voter (thesis §3.10).
     TransferLeadership(NodeId),
-    /// Requests the leadership, if this replica is the preferred leader. See [`super::extensions::placement`].
+    /// Asks the leader for a leadership transfer to this replica, if it is the group's preferred leader. Each group prefers one
+    /// voter, so that the leaders spread evenly over the nodes ([`super::extensions::placement`]).
     WantLeadership,
     /// Forces a group that has lost its quorum to shrink to these members. See [`super::extensions::recovery`].
     Recover(BTreeSet<NodeId>),
@@ -123,8 +128,8 @@ pub enum Input {
     Unsent(NodeId, Index),
     /// The snapshot with this index is damaged, and could not be restored.
     SnapshotLost(Index),
-    /// The state machine has lost the group's state. It restarts from this local snapshot, or from an empty state if the index
-    /// is zero. With `None`, a peer must send a snapshot.
+    /// The state machine has lost its data for this group. `Some` names a local snapshot from which to rebuild the data. A snapshot
+    /// with index zero stands for the empty state. With `None`, a peer must send a snapshot.
     StateLost(Option<Snapshot>),
     /// The state machine cannot apply the next entry, for example because a newer version wrote it.
     Halt,
@@ -132,7 +137,7 @@ pub enum Input {
     Unreadable(Index),
     /// A snapshot transfer to this peer has ended.
     SnapshotSent(NodeId, SnapshotOutcome),
-    /// This peer's node is down, so messages in flight to it are lost. If it was the leader, the group now has none.
+    /// This peer's node is down, so messages in flight to it are lost. If the peer was the leader, the group now has none.
     PeerDown(NodeId),
 }
 
@@ -204,7 +209,7 @@ pub struct Effects {
     /// A snapshot to restore into the state machine when `write` and all earlier writes are durable.
     /// The driver reports the outcome with [`Input::Applied`] or [`Input::SnapshotLost`].
     pub install: Option<Snapshot>,
-    /// Committed entries to apply, in index order. Each is returned once, unless the state is lost or the process restarts.
+    /// Committed entries to apply, in index order. Each is returned once, except after [`Input::StateLost`] or a restart.
     /// The driver passes each configuration change among them back as [`Input::ConfChange`].
     pub apply: Vec<Block>,
     /// The results of proposals.
@@ -213,15 +218,15 @@ pub struct Effects {
     pub reads: Vec<ReadOutcome>,
     /// The current term and leader, if either has changed.
     pub leader: Option<(Term, Option<NodeId>)>,
-    /// The addresses of nodes that the replica must reach, although its membership may not list them.
+    /// Newly learned addresses of nodes that the replica must reach, although its membership may not list them.
     pub learned: Vec<(NodeId, PeerAddress)>,
     /// An entry that can no longer be read from the log. If it is already applied, a new local snapshot lets the log discard it.
     /// Otherwise a peer must send a snapshot.
     pub unreadable: Option<Index>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,
-    /// The membership that excludes this replica, if it has been removed from the group. The driver deletes the replica, and keeps
-    /// only its term, its vote and this membership.
+    /// Set if this replica has left the group or was removed from it. The value is the membership that excludes the replica.
+    /// The driver deletes the replica, and keeps only its term, its vote and this membership.
     pub left: Option<Box<Membership>>,
 }
 

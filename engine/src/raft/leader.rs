@@ -3,9 +3,15 @@
 //! A leader sends heartbeats to prevent elections. With check-quorum, it steps down if no quorum has responded for an election
 //! timeout (thesis §6.2). Log replication is in [`super::replicate`].
 //!
-//! Three extensions of Raft appear in this file:
+//! [`Group`] is one replica of a Raft group. It holds a [`Leader`] while it leads. "Raft §" cites the Raft paper, and "thesis §"
+//! cites Ongaro's dissertation. An **append** is an `AppendEntries` message.
 //!
-//! - A **witness** is a voter that stores only entry headers.
+//! A configuration change takes effect when it is applied. From its append until then, it is **pending**.
+//!
+//! These extensions of Raft appear in this file:
+//!
+//! - A **witness** is a voter that stores only entry headers. All other voters are voters **with data**.
+//! - Each group has a **preferred leader**, so that the leaders spread evenly over the nodes ([`super::extensions::placement`]).
 //! - A **quorum recovery** lets an operator shrink a group that has lost its quorum to the members that remain, which are the
 //!   **survivors** ([`super::extensions::recovery`]).
 //! - An idle group **quiesces**: its leader stops sending heartbeats ([`super::extensions::quiescence`]).
@@ -28,7 +34,8 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// Appends to witnesses wait this many ticks for a lagging voter with data, and at most twice as many.
+/// A witness is sent an entry only after the voters with data have it, because a witness cannot pass its payload on. The leader stops
+/// waiting for a lagging voter after at least this many ticks, and at most twice as many.
 pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
@@ -40,14 +47,15 @@ pub struct Leader {
     pub(super) reads: ReadRounds,
     /// Ticks since the election.
     pub(super) ticks: u64,
-    /// The ids of the peers' data directories (incarnations) that the peers have reported, and the membership does not list yet.
+    /// The incarnations that peers have reported, but that the membership does not record yet. An incarnation is the random id of a
+    /// node's data directory, which reveals a wiped disk.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. Appends to
-    /// witnesses wait only for the voters that have reached the older sample.
+    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. A voter
+    /// that has not reached the older sample is lagging, so appends to witnesses do not wait for it.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
-    /// The join request of a node whose disk was wiped. It waits until the node's old membership has been removed.
+    /// The join request of a node whose disk was wiped. It waits until the group has removed that node's former replica.
     pub(super) pending_rejoin: Option<Box<JoinRequest>>,
     /// An upper bound for the index of any unapplied configuration change in the log.
     pub(super) pending_conf_change: Index,
@@ -57,9 +65,9 @@ pub struct Leader {
     pub(super) transferee: Option<NodeId>,
     /// The transferee, if it has requested the transfer itself because it is the group's preferred leader.
     pub(super) preferred_transferee: Option<NodeId>,
-    /// The voter that was offered the leadership, and may ask for it.
+    /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
-    /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. Otherwise:
+    /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. If it did:
     ///
     /// 1. It commits and applies the change, and steps down with further entries in its log.
     /// 2. The remaining voters do not know that the change is committed, so they still need its vote.
@@ -67,7 +75,7 @@ pub struct Leader {
     ///
     /// The rule also applies if an earlier leader appended the change. This leader then appends only the empty entry of its term.
     pub(super) is_leaving: bool,
-    /// Whether the transferee has the whole log, so that `TimeoutNow` follows the next appends.
+    /// Whether to send `TimeoutNow` after the next appends, because the transferee has the whole log.
     pub(super) timeout_now_due: bool,
     /// Whether a `TimeoutNow` was sent in this term, whatever its outcome.
     pub(super) timeout_now_sent: bool,
@@ -86,7 +94,7 @@ pub struct Leader {
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
     reserved_bytes: usize,
-    /// The size of the last reservation, until its entry has an index.
+    /// The size of the last reservation, until [`Self::assign_reservation`] gives it the index of its entry.
     unassigned_bytes: usize,
 }
 
@@ -133,7 +141,7 @@ impl Leader {
         self.reservations.push_back((index, bytes));
     }
 
-    /// Schedules any missing entries for these peers.
+    /// Schedules an append for each of these peers. It is sent only if the peer lacks entries.
     pub(super) fn schedule_entries(&mut self, peers: &BTreeSet<NodeId>) {
         for id in peers {
             if let Some(peer) = self.peers.get_mut(id) {
@@ -145,7 +153,8 @@ impl Leader {
     /// Returns whether the heartbeats that are due can be skipped, because all peers were sent new entries since the last time.
     ///
     /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
-    /// response waits for a disk. Pending reads and leases always need heartbeat responses.
+    /// response waits for a disk. Pending reads and read leases need heartbeat responses, so heartbeats are skipped only in
+    /// `ReadMode::Index`, and only while no read waits. `last` is the log's last index.
     fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
         let ticks = std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
@@ -172,7 +181,7 @@ impl Leader {
         }
     }
 
-    /// Schedules an append for every peer.
+    /// Schedules an append for every peer. `wanted` says whether it is sent even if the peer lacks no entries.
     pub(super) fn schedule_for_all(&mut self, wanted: Wanted) {
         for (_, peer) in &mut self.peers {
             peer.schedule(wanted);
@@ -243,7 +252,7 @@ impl Group {
         self.set_leader(Some(self.node));
     }
 
-    /// Sets `is_leaving` from the pending configuration change.
+    /// Sets `is_leaving` if the pending configuration change removes this leader's vote, and the settings make it step down then.
     fn update_is_leaving(&mut self) {
         let next = self.pending_configuration();
         let loses_vote = next.is_some_and(|(_, next)| !next.votes(self.node));
@@ -252,21 +261,24 @@ impl Group {
         }
     }
 
-    /// Scans the log for configuration changes after a restart, if this replica needs to know them.
+    /// Finds the pending configuration changes among the entries from before a restart, if this replica needs to know them.
     ///
-    /// A leader accepts no proposal and commits nothing until the scan is complete. These replicas need the scan too:
+    /// These replicas need the scan:
     ///
+    /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
     /// - A replica that a peer has notified of its removal.
-    /// - A replica that has lost its state and applies nothing, but may lead temporarily ([`super::extensions::refill`]).
-    /// - A replica without a state, before it acknowledges uncommitted entries. One of them may remove the last voter with a state.
-    /// - A voter that may have to answer a joining replica in place of a leader. A joining replica needs a committed index, its
-    ///   *barrier*, before it can vote ([`super::extensions::barrier`]).
+    /// - A replica that cannot apply entries, but may lead temporarily ([`super::extensions::refill`]).
+    /// - A replica without the state machine's data, before it acknowledges uncommitted entries. One of those entries may remove the
+    ///   last voter that has the data.
+    /// - A voter that may have to issue a *barrier*, a committed index that a joining replica needs before it can vote
+    ///   ([`super::extensions::barrier`]). The leader normally issues it. Without a leader, a voter that is in every quorum does.
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // A leader without a vote cannot confirm a barrier while the quorum needs the joining replica, so it counts as no leader.
+        // A leader that has lost its vote counts as no leader here. It cannot get a barrier confirmed if the quorum for that would
+        // have to include the joining replica.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);
@@ -280,6 +292,7 @@ impl Group {
             || may_lead_without_state
             || self.must_scan_before_acknowledging()
             || may_issue_barrier;
+        // `unreadable` is the last entry that cannot be read from the disk. The scan reads only the unapplied entries.
         let is_readable = self.log.unreadable() <= self.log.applied();
         if !is_needed || !is_readable {
             return;
@@ -292,7 +305,8 @@ impl Group {
         self.maybe_commit();
     }
 
-    /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats.
+    /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats. The leader also steps down if its
+    /// disk is stuck, which means that a log write has been pending for too long.
     pub(super) fn on_leader_tick(&mut self) {
         self.election.leaderless_ticks = 0;
         self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
@@ -361,7 +375,8 @@ impl Group {
         survivors.is_some_and(|survivors| self.recovery_commit_limit(survivors).is_some())
     }
 
-    /// Whether check-quorum applies. It always does while a configuration change is pending. Otherwise:
+    /// Whether check-quorum applies. Even if the settings disable it, it applies while a configuration change is pending. Without
+    /// that rule, this could happen:
     ///
     /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
     /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
@@ -371,8 +386,8 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its replica may have been
-    /// deleted and be joining again. Such a replica keeps responding, but acknowledges no entries.
+    /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its node may have deleted
+    /// the replica, and created a new one that asks to join. Such a replica keeps responding, but acknowledges no entries.
     fn check_quorum_active(&mut self) -> bool {
         let next = self.pending_configuration();
         let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));

@@ -3,6 +3,8 @@
 //! A [`Membership`] is the complete record, which is stored and shown to operators. A [`Configuration`] is derived from it, and
 //! has only the sets of ids that quorums need. A joint configuration has two halves: the incoming one is the paper's `C_new`, and
 //! the outgoing one is `C_old`.
+//!
+//! A **witness** is a member that votes, but stores none of the state machine's data. "With data" describes all other members.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -24,6 +26,7 @@ use crate::types::{Index, NodeId};
 
 /// The maximum number of members in a group. A quorum of more than a few voters only adds latency.
 pub const MAX_MEMBERS: usize = 64;
+/// The first byte of an encoded membership that does not store [`Membership::formats`].
 const ENCODING_VERSION: u8 = 3;
 /// The encoding version that also stores [`Membership::formats`]. It is used only if that field differs from its default.
 const ENCODING_VERSION_WITH_FORMATS: u8 = 4;
@@ -69,7 +72,8 @@ pub struct Membership {
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The versions of the state machine's commands that the members support. They determine the version that the group may use.
+    /// The versions (formats) of the state machine's commands that the members support, and the version that the group uses.
+    /// This struct also carries two unrelated items, `founders` and `history_summary`. [`Membership::encode`] describes them.
     pub formats: Formats,
 }
 
@@ -79,7 +83,7 @@ pub struct Joint {
     /// The voters before the change. A member of both halves has the same role in both, with one exception: a voter that becomes a
     /// learner is still a voter here.
     pub outgoing: BTreeMap<NodeId, Member>,
-    /// Whether the leader leaves the joint configuration as soon as it is applied.
+    /// Whether the leader proposes the change to `C_new` automatically, as soon as it has applied the joint configuration.
     pub auto_leave: bool,
 }
 
@@ -128,6 +132,9 @@ impl Membership {
     }
 
     /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
+    ///
+    /// Two optional items are added, in a form that earlier releases skip (`compat/notes.rs`). `founders` has digests of the
+    /// initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
@@ -149,10 +156,9 @@ impl Membership {
         put_incarnations(&mut out, &self.incarnations);
         if has_formats {
             out.put_u32_le(self.formats.group_format);
-            put_formats(&mut out, &self.formats.known);
+            put_formats(&mut out, &self.formats.known); // the newest format that each member supports
         }
-        // Two optional items are added, in a form that earlier releases skip (`compat/notes.rs`). `founders` has digests of the
-        // initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
+        // Each `write` takes the encoded membership, and returns it with the optional item inserted.
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -160,6 +166,7 @@ impl Membership {
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let malformed = |_| MembershipError::Malformed;
+        // The optional items are stored as extra member records. `take_members` below skips them.
         let mut formats = Formats {
             founders: Founders::read(bytes),
             history_summary: AttachedSummary::read(bytes),
@@ -254,9 +261,9 @@ impl Membership {
         }
     }
 
-    /// Returns the preferred leader, which campaigns first in a new group.
+    /// Returns the group's preferred leader, the voter that campaigns first in a new group.
     ///
-    /// `seed` is the group's id, so the leaders of many groups spread evenly over the nodes.
+    /// `seed` selects that voter. The caller passes the group's id, so that the leaders of many groups spread evenly over the nodes.
     pub fn first_candidate(&self, seed: u32) -> Option<NodeId> {
         let voters: Vec<_> = self
             .members
@@ -303,7 +310,7 @@ pub struct Configuration {
     pub learners_next: BTreeSet<NodeId>,
     /// The voters without data.
     pub witnesses: BTreeSet<NodeId>,
-    /// Whether the leader leaves the joint configuration automatically.
+    /// See [`Joint::auto_leave`].
     pub auto_leave: bool,
 }
 
@@ -356,7 +363,7 @@ impl SharedMemberships {
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
-        // `Membership`'s equality ignores `founders` (the digests of the initial members), so they are compared separately.
+        // `Membership`'s equality ignores `founders` (the digests of the initial members). The copy is used only if they match too.
         if shared.formats.founders.0 == replica.membership.formats.founders.0 {
             replica.membership = shared;
         }

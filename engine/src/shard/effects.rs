@@ -1,7 +1,15 @@
-//! The inputs and outputs of [`super::Shard::turn`], one iteration of a shard's event loop.
+//! The inputs and outputs of a **shard**, an event loop that runs this node's replicas of many Raft groups.
 //!
-//! The **apply stage** is the worker that applies committed entries to the state machine. `P` and `R` are the handles of the
-//! clients that wait for a proposal and for a read.
+//! A **turn** ([`super::Shard::turn`]) is one iteration of that loop. It takes [`ShardInput`]s, and returns [`TurnEffects`] for its
+//! caller to carry out. The **apply stage** is the worker that applies the shard's committed entries to the state machine.
+//!
+//! Two kinds of load balancing appear here:
+//!
+//! - A group can **move** from one shard of a node to another.
+//! - Each group has a **preferred leader**, so that the leaders spread evenly over the nodes. That node asks for a leadership
+//!   transfer whenever another node leads the group.
+//!
+//! `P` and `R` are the handles of the clients that wait for a proposal and for a read.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +64,7 @@ pub enum ShardInput<P, R> {
     Applied(Vec<(GroupId, Index)>),
     /// The transport has dropped these `AppendEntries` messages of the previous turn.
     Unsent(Vec<Unsent>),
-    /// A [`Fetch`] has completed.
+    /// A background read of log entries ([`Fetch`]) has completed.
     Fetched(Fetched),
     /// The apply stage has stopped applying the entries of these groups, because the state machine has failed for them.
     Halted(Vec<Halted>),
@@ -78,24 +86,25 @@ pub enum ShardInput<P, R> {
     Join(GroupId, Membership, JoinReply),
     /// Removes this node from a group, and deletes its replica.
     Leave(GroupId, LeaveReply),
-    /// Cancels the pending requests to join or leave the group.
+    /// Cancels this node's pending requests to join or leave the group.
     GiveUp(GroupId),
     /// Forces a group that has lost its quorum to continue with only these members. [`RecoveryBasis`] is the replica's state when
     /// the operator inspected it. The request is refused if that state has changed since.
     Recover(GroupId, BTreeSet<NodeId>, RecoveryBasis, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
-    /// Stops requesting leaderships until [`ShardInput::LeadAgain`], because this node is handing its leaderships to other nodes.
+    /// Suspends this node's requests to lead the groups that prefer it, until [`ShardInput::LeadAgain`]. The requests would undo the
+    /// node's transfers of leaderships to other nodes. This input itself transfers nothing.
     GiveWay,
-    /// Resumes requesting the leadership of the groups whose preferred leader is this node.
+    /// Resumes this node's requests to lead the groups that prefer it.
     LeadAgain,
-    /// Moves a group to the given shard of the same node, if it can move now.
+    /// `Move(group, destination_shard)` moves the group, if it can move now.
     Move(GroupId, u32),
-    /// Relieves this shard by moving one group to another shard. The first field is the destination shard. The second is the load
-    /// to move, in thousandths of this shard's load.
+    /// `Relieve(destination_shard, load)` makes this shard choose one of its groups and move it. `load` is the amount of work to
+    /// move, in thousandths of this shard's load.
     Relieve(u32, u32),
-    /// The response to [`ApplyTask::Detach`]. [`ApplyState`] holds the group's last applied entry and its waiting
-    /// proposals.
+    /// The apply stage has released a group that is about to move, in response to [`ApplyTask::Detach`]. [`ApplyState`] holds the
+    /// group's last applied entry and its waiting proposals.
     Detached(GroupId, ApplyState<P>),
     /// A group arrives from another shard.
     Adopt(Box<Moved<P, R>>),
@@ -108,7 +117,7 @@ pub enum ShardInput<P, R> {
     BeginSnapshot(GroupId),
     /// Work on a group's snapshot has ended.
     SnapshotDone(GroupId, SnapshotDone),
-    /// The status of a snapshot transfer to a peer has changed. [`Travelling`] identifies the transfer.
+    /// `SnapshotSending(transfer_id, status)` reports the new status of a snapshot transfer to a peer.
     SnapshotSending(Travelling, SnapshotSending),
     /// A leader's snapshot has arrived. Its file is complete and durable.
     SnapshotReceived(Envelope),
@@ -121,7 +130,7 @@ pub enum ShardInput<P, R> {
 }
 
 impl<P, R> ShardInput<P, R> {
-    /// Whether the input is queued, to be handled together with its replica's other inputs ([`super::run_queue`]).
+    /// Whether the shard sorts this input into its [run queue](super::run_queue), to handle all inputs of one replica together.
     pub(super) fn uses_run_queue(&self) -> bool {
         matches!(
             self,
@@ -186,26 +195,29 @@ pub enum ApplyTask<P> {
     Await(GroupId, Index, Term, P),
     /// Applies entries that are committed and durable.
     Apply(GroupId, Vec<Block>),
-    /// Advances a witness's applied index. A witness is a voter without a state to apply entries to.
+    /// `Pass(group, index)` advances the applied index to `index`, and does not call the state machine. It is used for a witness,
+    /// which is a voter that stores no state machine data.
     Pass(GroupId, Index),
     /// Creates a snapshot of the state that results from all earlier tasks.
     Save(GroupId, Snapshot),
-    /// Flushes the state machine to disk, and writes no snapshot file. The first index is the last applied one. The snapshots
-    /// before the second index are deleted afterwards.
+    /// `Keep(group, applied, delete_before)` flushes the state machine, which makes the state up to index `applied` durable. It then
+    /// deletes the group's snapshots before index `delete_before`. A state machine that stores its own data uses this task in place
+    /// of [`ApplyTask::Save`], to allow log compaction without a snapshot file.
     Keep(GroupId, Index, Index),
     /// Restores the state from a snapshot. Its file is on this node, and the log has been durably reset to continue after it.
     Restore(GroupId, Snapshot),
     /// Stops applying the group's entries, because a read or a failed snapshot has found damage in its state.
     Stop(GroupId, GroupError),
-    /// Lets a halted group apply entries again, because the replacement of its damaged state has begun.
+    /// Lets a stopped group apply entries again, because the replacement of its damaged state has begun.
     Resume(GroupId),
-    /// Deletes the state and the snapshots of a group that has been removed from the log.
+    /// Deletes a group's state and snapshots, after the node's log has deleted the group's entries.
     Remove(GroupId),
     /// Returns the group's apply state in [`ShardInput::Detached`], because the group is moving to another shard.
     Detach(GroupId),
     /// Installs the apply state of a group that has moved here, or whose move was cancelled.
     Attach(GroupId, ApplyState<P>),
-    /// Fails all waiting proposals, because the shard has stopped and no more entries will come.
+    /// Fails the waiting proposals of all groups, because the shard has stopped and no more entries will come. This task is
+    /// unrelated to [`ShardInput::GiveUp`].
     GiveUp,
 }
 
@@ -253,7 +265,7 @@ pub struct TurnEffects<P, R> {
     pub fetches: Vec<Fetch>,
     /// Inputs for other shards of this node, by shard number: groups that move there, and inputs forwarded for those groups.
     pub for_shards: Vec<(u32, ShardInput<P, R>)>,
-    /// Proposals that have failed, or whose outcome is unknown.
+    /// Proposals that end with an error. This includes those whose outcome is unknown, and which may still take effect.
     pub refused: Vec<(P, ProposeError)>,
     /// Reads that may be served now, and reads that have failed.
     pub reads: Vec<(R, Result<Index, ReadError>)>,
@@ -267,7 +279,7 @@ pub struct TurnEffects<P, R> {
     pub learned: Vec<(NodeId, PeerAddress)>,
     /// Whether the caller must run the next turn at once, because work remains that needs no input.
     pub wants_turn: bool,
-    /// The number of replica look-ups in this turn. It measures the turn's cost.
+    /// How often this turn has looked up a replica by its group id. The count measures the turn's cost.
     pub visits: u64,
 }
 

@@ -1,13 +1,18 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
-//! A request goes to the replica's Raft state machine, the **core**, as a [`DesiredMembership`]. The core asks the leader.
-//! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations.
+//! A **shard** is an event loop that runs this node's replicas of many groups. They share its `Turn`, which collects their output.
+//!
+//! A request goes to the replica's Raft implementation, the **core** (`raft`), as a [`DesiredMembership`]. The core asks the leader.
+//! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations. A new replica is
+//! **joining** until it has received a snapshot of the group's state. `is_joining` is also true for a quarantined replica (below).
 //!
 //! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
-//! This happens in two cases:
+//! There are two kinds of rejoin:
 //!
-//! - A **quarantined** replica may have lost a vote or an acknowledged entry.
-//! - An **uncounted** replica runs on a different data directory from the one that its group has recorded ([`super::rejoining`]).
+//! - A **quarantined** replica may have lost a vote or an acknowledged entry, because its log was damaged. It asks to join with its
+//!   former role and address.
+//! - An **automatic rejoin** usually replaces an *uncounted* replica, which runs on a different data directory from the one that its
+//!   group has recorded ([`super::rejoining`]). The core's `rejoins_as` returns the role and address for this kind only.
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -21,19 +26,19 @@ use crate::raft::message::JoinRefusal;
 use crate::traits::LogError;
 use crate::types::{GroupId, NodeId};
 
-/// The pending rejoin of a quarantined or uncounted replica. It starts when the old replica has been deleted.
+/// A pending rejoin of either kind. It starts when the old replica has been deleted.
 pub(super) struct Rejoin {
     /// The role and address to request.
     desired_member: Member,
     /// Callers that wait for the join, each with the role and address that it requested.
     join_callers: Vec<(Member, JoinReply)>,
-    /// Callers that wait for the node to leave after it has rejoined. This is `Some` for an uncounted replica, and `None` for a
-    /// quarantined one.
+    /// Callers that wait for the node to leave after it has rejoined. This field also tells the kind of rejoin: it is `Some` for
+    /// an automatic rejoin, and `None` after a quarantine.
     leave_callers: Option<Vec<LeaveReply>>,
 }
 
 impl Rejoin {
-    /// Resumes the rejoin of an uncounted replica after a restart.
+    /// Resumes an automatic rejoin after a restart.
     pub(super) fn resumed(desired_member: Member) -> Self {
         Self {
             desired_member,
@@ -42,13 +47,13 @@ impl Rejoin {
         }
     }
 
-    /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an uncounted replica stores
+    /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an automatic rejoin stores
     /// them.
     pub(super) fn member_to_store(&self) -> Option<&Member> {
         self.leave_callers.as_ref().map(|_| &self.desired_member)
     }
 
-    /// Returns an error response for each waiting caller. Called when a failure of the log has stopped the shard for good.
+    /// Returns an error response for each waiting caller. Called when a failure of the log has stopped ("fenced") the shard for good.
     pub(super) fn into_failures(self, error: &LogError) -> impl Iterator<Item = AdminResponse> {
         let join = |(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(error.clone())));
@@ -77,7 +82,8 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Whether the replica is still joining, and can be deleted without its group's consent. That excludes two cases:
+    /// Whether the replica can be deleted without its group's consent. That applies to a joining replica that has no entries
+    /// (`Deletion::OnRequest`), except in two cases:
     /// - It knows a leader. It is then already a member, so the group must remove it first.
     /// - It is a witness (a voter without data) that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
@@ -108,10 +114,11 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        // A replica whose history conflicts with its group's cannot ask for removal. It saves its data to a file, and is deleted.
+        // A replica cannot ask for removal if its log conflicts with its group's, or if it already waits for an export. It is
+        // exported (its data is saved to a file), and then deleted.
         if self.try_leave_by_export(turn) {
             self.transitions().leave_callers.push(reply);
-            return self.mark_dirty(turn);
+            return self.mark_dirty(turn); // makes the shard collect the replica's output
         }
         if let Some(error) = self.leave_error() {
             turn.respond(AdminResponse::Leave(reply, Err(error)));
@@ -121,6 +128,7 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
+            // During an automatic rejoin, the caller waits, and the node asks to leave afterwards.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
@@ -131,7 +139,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().join_callers.clear();
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
-        // An automatic rejoin continues.
+        // A rejoin of either kind continues, because no caller has requested it.
         let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
         self.set_desired_membership(
             turn,
@@ -148,7 +156,7 @@ impl<P, R> Replica<P, R> {
         self.schedule_deletion(turn, membership);
     }
 
-    /// Responds to the callers whose join has succeeded or has been refused.
+    /// Responds to the callers whose join has succeeded or has been refused. `refusal` is the leader's reason, if it has refused.
     pub(super) fn respond_to_join_callers(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -255,6 +263,7 @@ impl<P, R> Shard<P, R> {
                 .members
                 .get(&self.turn.config.node)
         });
+        // Compare this node's current role, if it has one, with the requested role.
         match current_member.map(|member| member.role) {
             Some(role) if role == own_member.role => {} // already a member in this role
             // The node is not a member yet. Free disk space is required only if the replica has yet to be created.
@@ -269,7 +278,8 @@ impl<P, R> Shard<P, R> {
     /// Creates a replica that waits for the group's state. If this node had an earlier replica, the new one inherits its term and
     /// vote.
     ///
-    /// It also inherits the index of the membership that removed the earlier replica, so that no older membership can remove it.
+    /// It also inherits the index of the membership that removed the earlier replica, so that no older membership can remove the
+    /// new one. `rejoins_as` is the role and address to store for an automatic rejoin.
     pub(super) fn create_joining(
         &mut self,
         group: GroupId,
@@ -279,7 +289,9 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        membership.drop_history_summary(); // that field describes the log of the replica that reported the membership
+        // A membership from a peer may carry a summary of that peer's log, which does not describe the new replica.
+        membership.drop_history_summary();
+        // The description is the replica's metadata, which the log stores.
         let description = Description {
             standing: Standing::Joining,
             is_witness: role == MemberRole::Witness,
@@ -288,7 +300,8 @@ impl<P, R> Shard<P, R> {
         self.create(group, description, hard_state, rejoins_as, None);
     }
 
-    /// Creates a new replica in place of a deleted one that was quarantined or uncounted, and starts its join.
+    /// Creates a new replica in place of a deleted one, and starts its join. `reported_membership` is the group's last known
+    /// membership, which names the peers to contact.
     pub(super) fn rejoin(
         &mut self,
         group: GroupId,
@@ -336,7 +349,7 @@ impl<P, R> Shard<P, R> {
                 removing.leave_callers.push(reply);
                 return;
             }
-            Ok(()) // the replica is already removed from the log
+            Ok(()) // the node has left: the log has deleted the replica, and only the clean-up of its files has failed
         } else if let Some(replica) = self.groups.get_mut(&group) {
             return replica.on_leave(turn, reply);
         } else {

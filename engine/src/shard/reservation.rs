@@ -3,8 +3,8 @@
 //! A leader writes a snapshot file when a peer needs entries that are already compacted. After an outage, a peer may need one from
 //! thousands of groups at once. Before `snapshots.rs` starts to write such a file, the replica therefore reserves:
 //!
-//! 1. A **transfer slot**, which is a permit for one file to wait for that peer. Each peer has only a few slots. The slot is released
-//!    when the peer has received the file.
+//! 1. A **transfer slot**, which is a permit for one file to wait for that peer. The slots of each peer are limited. The slot is
+//!    released when the peer has received the file.
 //! 2. **Disk space** for the file, from the node's [account of free space](crate::space).
 //!
 //! If either is unavailable, the replica tries again at its next input. The **sweep**, a clean-up that runs about once a second
@@ -18,15 +18,16 @@ use crate::raft::progress::{Progress, ProgressState};
 use crate::space::{Claim, Purpose, Slot};
 use crate::types::NodeId;
 
-/// A transfer is **stalled** if it has not been running at this many sweeps, usually because the peer refuses the file. It then
-/// loses its slot. Otherwise a few groups that the peer cannot accept would block the transfers of all other groups.
+/// A transfer is **stalled** once this many sweeps have found it needed but not running, usually because the peer refuses the file.
+/// A stalled transfer loses its slot. Otherwise a few groups that the peer cannot accept would block the transfers of all others.
 const MAX_SWEEPS_WITHOUT_TRANSFER: u32 = 10;
 
 /// The transfer slot and the disk space that one replica holds for its snapshot file.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotReservation {
     transfer_slot: Option<Box<Slot>>,
-    /// The reserved disk space. The file's writer takes its own reference, so the claim lasts as long as the file.
+    /// The reserved disk space. The task that writes the file takes its own reference, so the space stays reserved while the file
+    /// exists.
     disk_space: Option<Arc<Claim>>,
     /// The number of sweeps at which a peer needed the file, but no transfer was running.
     sweeps_without_transfer: u32,
@@ -59,7 +60,7 @@ impl SnapshotReservation {
 impl<P, R> Replica<P, R> {
     /// Returns the peers that need a snapshot or are receiving one, including unresponsive peers.
     fn peers_needing_snapshot(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
-        // The log can continue only from a snapshot at this index or later.
+        // Entries up to this index are compacted or unreadable. A peer that lacks one of them needs a snapshot.
         let min_snapshot_index = self.raft.log().state_floor();
         let peers = self.raft.progress();
         peers.filter(move |(_, peer)| peer.awaits_snapshot(min_snapshot_index))
@@ -78,11 +79,12 @@ impl<P, R> Replica<P, R> {
             .map(|(id, _)| id)
     }
 
-    /// Reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written now.
+    /// Releases any earlier slot, and reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written
+    /// now. `turn` is the state that all replicas of this event loop share.
     pub(super) fn reserve_for_transfer(&mut self, turn: &Turn<P, R>) -> bool {
         self.reservation.transfer_slot = None;
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
-        // No peer waits yet if the file is written to replace unreadable log entries. The slot is then taken under this node's id.
+        // A file is also written to replace unreadable log entries. No peer may be waiting then, so this node's own id is used.
         let receiver = self.next_snapshot_receiver().unwrap_or(self.raft.node());
         let Some(transfer_slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
@@ -98,6 +100,7 @@ impl<P, R> Replica<P, R> {
     /// Reserves disk space for a snapshot of this replica. Returns whether it succeeded.
     pub(super) fn reserve_disk_space(&mut self, turn: &Turn<P, R>, purpose: Purpose) -> bool {
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
+        // The account calls the reserved space a loan, because it can later demand the file's deletion to get the space back.
         let claim = turn
             .peer_budget
             .account
@@ -123,16 +126,16 @@ impl<P, R> Replica<P, R> {
             reservation.transfer_slot = None;
         }
         if std::mem::take(&mut reservation.lacks_space) {
-            self.maybe_save(turn); // requests the space again, if a snapshot is still due
+            self.maybe_save(turn); // starts a snapshot if one is still due, which requests the space again
         }
     }
 
-    /// Whether the transfer has stalled, and has not started since.
+    /// Whether the transfer has stalled, and is not running now.
     pub(super) fn has_stalled_transfer(&self) -> bool {
         self.reservation.is_stalled() && !self.is_transfer_running()
     }
 
-    /// Whether a peer that has responded within this many election timeouts needs a snapshot.
+    /// Whether a snapshot is needed by any peer that has responded within the last `election_timeouts` election timeouts.
     pub(super) fn live_peer_needs_snapshot(&self, election_timeouts: u32) -> bool {
         let min_snapshot_index = self.raft.log().state_floor();
         let mut peers = self.raft.live_peers(election_timeouts);

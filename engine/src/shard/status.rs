@@ -1,6 +1,10 @@
 //! Reports the status of a shard's replicas: in detail for operators, and as a summary for monitoring.
 //!
-//! A shard stops permanently when its log or state machine fails. It then sends no messages, and reports no leader.
+//! A **shard** is an event loop that runs this node's replicas of many groups. Two kinds of failure show in a status:
+//!
+//! - One replica's data is damaged or missing. Only that replica stops serving, and its status reports the failure.
+//! - The node's log or state machine fails as a whole (`fatal_error`). The shard stops permanently and sends no messages. All its
+//!   replicas then report that they have no leader.
 
 use std::collections::BTreeSet;
 
@@ -43,10 +47,11 @@ pub struct GroupStatus {
     pub is_joining: bool,
     /// Whether the group is [quiesced](crate::raft::extensions::quiescence): it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// The reason why the replica does not serve, if its state or its log has failed. The node tries to repair it automatically.
+    /// The reason why the replica does not serve, if its data in the state machine or in the log is unusable. The node tries to
+    /// repair the replica automatically.
     pub failure: Option<GroupError>,
-    /// A fingerprint of the replica's state. An operator passes it with a request to recover a group that has lost its quorum.
-    /// That request is refused if the state has changed since.
+    /// The positions of the replica's membership and last entry. A request to recover a group that has lost its quorum includes this
+    /// value, to show what the operator has seen. That request is refused if the value has changed since.
     pub seen: RecoveryBasis,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -82,7 +87,7 @@ pub struct GroupSummary {
     pub is_complete: bool,
     /// Whether the group is quiesced: it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// Whether the replica's state or log has failed.
+    /// Whether the replica has a [`GroupStatus::failure`].
     pub is_halted: bool,
     /// The number of committed entries that this replica has not applied.
     pub unapplied: u64,
@@ -91,8 +96,8 @@ pub struct GroupSummary {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the failure to report. A replica that has lost its state machine's data needs a snapshot from another node that
-    /// leads. It counts as failed while there is no such leader.
+    /// Returns the replica's recorded failure, if any. A replica that has lost its state machine's data also counts as failed while
+    /// no other node leads, because only such a leader can send it a snapshot.
     fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         let is_state_unavailable = raft.log().is_state_missing()
@@ -107,7 +112,7 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Returns how many ticks the oldest batch of log writes has waited for the disk. The host uses this to detect a stalled disk.
+    /// Returns how many ticks the oldest batch of log writes has waited for the disk. A long wait reveals a stalled disk.
     pub(crate) fn log_wait_ticks(&self) -> u64 {
         let oldest = self.in_flight.front();
         oldest.map_or(0, |batch| self.turn.ticks - batch.queued_at)

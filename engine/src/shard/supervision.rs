@@ -3,8 +3,8 @@
 //! The server's **control plane** creates and deletes groups, and stores its own data in Raft groups too. This module lets the
 //! shards cooperate with it in two ways:
 //!
-//! 1. A replica that must be deleted may hold the last copy of a write. Its shard then stops it, and lists it here. The server polls
-//!    the list, **exports** each replica (saves its data to a file), and then tells the shard to delete it.
+//! 1. A replica that must be deleted may hold the last copy of a write. The shard then stops the replica, and lists it here. The
+//!    server polls the list, **exports** each replica (saves its data to a file), and then tells the shard to delete the replica.
 //! 2. The control plane's own groups may still write when the disk is nearly full, because their commands free space.
 //!
 //! An application that uses neither feature leaves this state at its default.
@@ -71,10 +71,11 @@ impl Supervision {
             .is_some_and(|first| group >= *first)
     }
 
-    /// Returns whether the log has space for this group's new entries. `log_space` is the answer for an ordinary group.
+    /// Returns the log's capacity for this group's new entries: `Free`, `Busy` or `Full`. `log_space` is its capacity for an ordinary
+    /// group.
     ///
-    /// The log reports `Full` while a reserve of disk space is still left. The control plane's groups may use that reserve, and so
-    /// may any group to which the log itself grants it.
+    /// The log reports `Full` while a reserve of disk space is still left. The control plane's groups may use that reserve. The log
+    /// also grants it to a group whose quorum needs this replica to commit the entries that free space (`has_reserve_for`).
     pub(crate) fn log_space_for(&self, group: GroupId, log_space: Room, log: &dyn Log) -> Room {
         match log_space {
             Room::Full if self.is_control_group(group) && log.has_reserve() => Room::Free,

@@ -1,6 +1,7 @@
 //! Decides which replicas receive ticks, so that idle groups cost no CPU time.
 //!
-//! A replica's Raft state machine, its **core**, measures time in ticks. Each replica is in one of three modes:
+//! A **shard** is an event loop that runs the replicas of many groups. They share its `Turn`, in which `ticks` is the number of the
+//! current tick. A replica's Raft implementation, its **core**, measures time in ticks. Each replica is in one of three modes:
 //!
 //! - An **awake** replica has work, or heartbeats to send. It receives every tick.
 //! - A **lazy** replica is a follower that only waits for its leader's next message. It receives its missed ticks together, before
@@ -37,9 +38,10 @@ pub(super) struct TickScheduler {
     /// Pending updates of `ticking`, in order. `None` removes the group. The updates are applied together, which causes fewer CPU
     /// cache misses.
     mode_changes: Vec<(GroupId, Option<TickMode>)>,
-    /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early, and is then reused.
+    /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early. It is reused when the
+    /// replica quiesces again.
     timers: BTreeSet<(u64, GroupId)>,
-    /// Peers that have just connected, each with the tick in which this shard's leaders will be notified.
+    /// Peers that have just connected, each with the tick in which the leading replicas of this shard will be notified.
     connected_peers: Vec<(u64, NodeId)>,
 }
 
@@ -54,8 +56,8 @@ pub(super) struct TickState {
     quiesced_until: u64,
     /// The tick in which the replica's timer fires, or 0 if it has none.
     timer_tick: u64,
-    /// Whether to skip the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. With two
-    /// ticks in one period, a follower would count too fast, and could vote while its leader still relies on a lease.
+    /// Whether to discard the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. With two
+    /// ticks in one period, a follower would count too fast, and could vote while its leader still relies on a read lease.
     skips_tick: bool,
 }
 
@@ -70,7 +72,7 @@ impl TickState {
 }
 
 impl TickScheduler {
-    /// Returns the groups that receive this tick, sorted. They include all groups with a waiting request.
+    /// Returns the groups that receive this tick, sorted. A group with a pending request is awake, so it is always included.
     pub(super) fn groups_to_tick(&mut self, tick: u64) -> Vec<GroupId> {
         for (group, mode) in std::mem::take(&mut self.mode_changes) {
             match mode {
@@ -106,7 +108,8 @@ impl TickScheduler {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether a client's request, a membership call or a retry after a failure of the state is pending. Their timers need ticks.
+    /// Whether any of these is pending: a proposal, a read, a caller's request to change the membership, or a delayed attempt to
+    /// repair the state machine's data. Their timeouts and delays need ticks.
     fn has_pending_request_or_retry(&self) -> bool {
         let has_reads = !self.read_requests.is_empty()
             || !self.reads_awaiting_apply.is_empty()
@@ -131,7 +134,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Resumes the replica's ticks from the current one.
+    /// Makes the replica awake or lazy, as `mode` says. The core first catches up with the current tick.
     fn wake(&mut self, turn: &mut Turn<P, R>, mode: TickMode) {
         self.pass_skipped_ticks(turn.ticks);
         self.tick_state.quiesced_until = 0;
@@ -151,7 +154,7 @@ impl<P, R> Replica<P, R> {
         if quiescence_ticks == 0 || is_busy {
             let is_lazy = !is_busy
                 && !self.tick_state.skips_tick
-                // A replica has `transitions` during a membership change, a repair of its state, or a move to another shard.
+                // `transitions` holds unfinished operations: a membership change, a repair of the data, or a move to another shard.
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
             let was_lazy = self.tick_state.lazy_last_tick.is_some();
@@ -164,6 +167,7 @@ impl<P, R> Replica<P, R> {
                 self.wake(turn, mode);
             }
         } else if self.tick_state.quiesced_until == 0 {
+            // The core has just quiesced.
             turn.tick_scheduler.remove(self.group);
             self.tick_state.is_ticking = false;
             self.tick_state.lazy_last_tick = None;
@@ -214,7 +218,8 @@ impl<P, R> Replica<P, R> {
         } else {
             self.raft.step(Input::Tick);
         }
-        // A follower that was quiesced begins a failover if its leader's node has sent nothing for an election timeout.
+        // `silent` lists the nodes that have sent nothing for an election timeout. A follower that has woken from quiescence begins a
+        // failover if its leader is one of them.
         self.raft
             .check_leader_silence(&turn.silence.silent, &Input::Tick);
         #[cfg(feature = "scenarios")]
@@ -222,14 +227,14 @@ impl<P, R> Replica<P, R> {
         self.check_invariants(turn);
         // A replica whose state machine has failed tries to restore it again after a delay.
         self.maybe_retry_repair(turn);
-        // Proposals may be delayed in favour of other groups. This counter measures that delay.
+        // The shard may hold a group's proposals back, so that other groups get their share of the log. Count how long they wait.
         if let Some(held_proposals) = &mut self.held_proposals {
             held_proposals.ticks += 1;
         }
         if self.has_overdue_read(turn.ticks) {
             self.retry_reads();
         }
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // makes the shard collect the core's output
     }
 }
 
@@ -244,7 +249,8 @@ impl<P, R> Shard<P, R> {
             .push((self.turn.ticks + 2, node));
     }
 
-    /// Notifies the leaders that consider a newly connected peer absent, once the delay of [`Self::on_peer_up`] has passed.
+    /// Reports each newly connected peer to the leading replicas that have lost contact with it, once the delay of
+    /// [`Self::on_peer_up`] has passed.
     fn notify_of_connected_peers(&mut self) {
         let Self { groups, turn, .. } = self;
         let ready = turn
@@ -279,11 +285,11 @@ impl<P, R> Shard<P, R> {
         for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             self.queue.push(group, Step::Tick);
         }
-        // Free the memory that a burst of work has allocated.
+        // Free the memory that a burst of work has allocated. The `spare_` fields are buffers that are kept for reuse.
         self.queue.shrink();
         self.spare_batch = BatchInFlight::default();
         turn.spare_effects = None;
-        // Iterating over a hash map takes time in proportion to its capacity. The factor leaves space for growth.
+        // Iterating over a hash map takes time in proportion to its capacity. Shrink it, but leave space for growth.
         let ticking = &mut turn.tick_scheduler.ticking;
         ticking.shrink_to(4 * ticking.len());
         // Leader balancing: the shard asks for the groups that this node should lead, and offers others to its peers.
@@ -292,7 +298,8 @@ impl<P, R> Shard<P, R> {
         self.maybe_sweep(); // deletes entries and snapshot files that peers no longer need
         let request_timeout_ticks = u64::from(self.turn.config.forward_ticks.max(1));
         if self.turn.ticks.is_multiple_of(request_timeout_ticks) {
-            self.run_steps(); // the queue may hold responses to these requests
+            // Time out old requests. The queued inputs are handled first, because they may include the responses.
+            self.run_steps();
             self.expire_requests();
         }
     }

@@ -1,7 +1,9 @@
 //! Handles a fault (SIGBUS) in a memory-mapped log segment: prints the file's name to standard error, and aborts the process.
 //!
-//! The process cannot continue, because a read from a borrowed slice cannot return an error. A SIGBUS at any other address goes to
-//! the handler that was installed before the first map.
+//! A segment is one file of the log. A read from its memory map faults if the file was truncated, or if the device cannot read it.
+//! The process cannot continue then, because a read from a borrowed slice cannot return an error.
+//!
+//! The handler is installed when the first segment is mapped. It passes any other SIGBUS to the previous handler.
 
 use std::collections::BTreeMap;
 use std::ffi::{c_int, c_void};
@@ -13,11 +15,12 @@ use std::{io, mem, ptr};
 /// The handler must not block on the registry, so it tries the lock at most this many times.
 const LOCK_ATTEMPTS: usize = 100_000;
 
-/// Maps the start address of each memory map to its end address, and to the message that a fault in it prints.
+/// The existing memory maps, as `start address -> (end address, message to print after a fault)`.
 type Registry = BTreeMap<usize, (usize, String)>;
 
 /// This is the standard library's mutex, because it is a bare futex and allocates nothing in a signal handler.
 static MAPS: Mutex<Registry> = Mutex::new(BTreeMap::new());
+/// The SIGBUS handler that [`install`] has replaced.
 static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Keeps a map in the registry until it is dropped. The field is the map's start address.
@@ -83,6 +86,7 @@ extern "C" fn on_fault(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void
             libc::write(libc::STDERR_FILENO, report.as_ptr().cast(), report.len());
             libc::abort();
         }
+        // No segment was found for this signal. Restore the previous handler, so that it receives the signal when it recurs.
         if let Some(previous) = PREVIOUS.get() {
             libc::sigaction(signal, previous, ptr::null_mut());
         }

@@ -1,5 +1,9 @@
 //! The protocol that transfers a snapshot between two nodes, as state machines without sockets, threads or clocks.
 //!
+//! The sender *offers* a snapshot file. The receiver responds with the offset from which it needs the file. The sender then sends
+//! *chunks*, each labelled with its offset. The offer includes Raft's `InstallSnapshot` message, which the follower's replica
+//! receives only when the whole file is durable.
+//!
 //! ```text
 //! leader's node                                                    follower's node
 //! SendingSnapshot ── Offer ──────────────────────────────────────▶ Incoming ─▶ SnapshotStore::receive
@@ -15,7 +19,7 @@
 //! A connection carries one transfer at a time, and is reliable until it breaks: if a frame is lost, all later ones are lost too.
 //! [`crate::snapshot_net`] adds sockets and timers to both ends. The simulator calls the state machines directly.
 //!
-//! A good reading order is [`wire`], [`sender`], [`receiver`], [`rate`].
+//! A good reading order is [`wire`], [`sender`], [`receiver`], [`rate`]. [`hostile`] is a fuzzing harness.
 
 pub mod hostile;
 pub mod rate;

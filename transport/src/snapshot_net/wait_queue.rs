@@ -1,6 +1,6 @@
 //! A fair queue for outgoing snapshot transfers (jobs). Each running job occupies one of a fixed number of slots.
 //!
-//! Peers are served round robin, and one peer never occupies all slots, unless there is only one slot. Otherwise:
+//! Peers are served round robin. One peer never occupies all slots, unless there is only one. Without these rules, this could happen:
 //! 1. A node behind a slow link returns with an empty disk.
 //! 2. Thousands of groups queue a snapshot for it.
 //! 3. The snapshots for other peers wait behind them for hours.
@@ -53,6 +53,7 @@ impl<T> WaitQueue<T> {
         let count = |to: &NodeId| self.running.iter().filter(|peer| *peer == to).count();
         let is_below_limit = |to: &&NodeId| count(to) < max_per_peer;
         let peers = || self.waiting.keys().filter(is_below_limit).copied();
+        // Round robin: take the first eligible peer with a higher id than `last`, or else start again at the lowest id.
         let next = peers().find(|&to| Some(to) > self.last);
         let to = next.or_else(|| peers().next())?;
         let waiting = self.waiting.get_mut(&to)?;

@@ -1,4 +1,7 @@
-//! Tests each rule of [`StateMachine`] on a single state machine, without a cluster.
+//! A conformance test for an application's implementation of [`StateMachine`]. It calls the machine directly, without a cluster.
+//!
+//! One machine holds the states of many Raft groups. The test first records the expected outputs and states by applying one entry at
+//! a time. It then compares them with the results of other batch sizes, snapshots, restarts and the removal of a group.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -11,6 +14,7 @@ use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::{GroupId, Index, Term};
 
 const GROUP: GroupId = GroupId(1);
+/// A second group, which must stay independent of `GROUP`.
 const OTHER: GroupId = GroupId(2);
 const TERM: Term = Term(1);
 
@@ -62,6 +66,7 @@ pub fn check_state_machine<M, V, C>(
         Index::ZERO,
         "an unknown group has applied something"
     );
+    // Record the expected results. The last argument of `apply` is the batch size.
     let outputs = apply(&machine, GROUP, &entries, 1);
     let state = (check.inspect)(&machine, GROUP);
     // Outputs and states may contain the group id, so the expected values for `OTHER` come from a separate run.
@@ -81,18 +86,18 @@ pub fn check_state_machine<M, V, C>(
 }
 
 /// The caller's `open` and `inspect` functions.
-struct Check<O, L> {
+struct Check<O, I> {
     open: O,
-    inspect: L,
+    inspect: I,
 }
 
-impl<M, V, O, L> Check<O, L>
+impl<M, V, O, I> Check<O, I>
 where
     M: StateMachine,
     M::Output: PartialEq + Debug,
     V: PartialEq + Debug,
     O: Fn(&Path) -> M,
-    L: Fn(&M, GroupId) -> V,
+    I: Fn(&M, GroupId) -> V,
 {
     /// Checks that outputs and states depend neither on batch sizes, nor on interleaved entries of other groups.
     fn batches(&self, dir: &Path, entries: &[Entry], expected: [(&Vec<M::Output>, &V); 2]) {
@@ -103,6 +108,7 @@ where
             .flat_map(|entry| [(GROUP, entry.clone()), (OTHER, entry.clone())]);
         let interleaved: Vec<(GroupId, Entry)> = interleaved.collect();
         let (mut group_outputs, mut other_group_outputs) = (Vec::new(), Vec::new());
+        // With an odd batch size, the batches start with each group in turn.
         for part in interleaved.chunks(3) {
             let results = machine.apply(part).expect("it applies");
             for ((group, _), output) in part.iter().zip(results) {
@@ -140,14 +146,15 @@ where
         entries: &[Entry],
         (outputs, state): (&Vec<M::Output>, &V),
     ) {
+        // `split` is the number of entries that the snapshot covers.
         for split in [1, entries.len().div_ceil(2), entries.len()] {
             let (from, to) = (dir(), dir());
             let machine = (self.open)(from.path());
             apply(&machine, GROUP, &entries[..split], split);
             let state_at_snapshot = (self.inspect)(&machine, GROUP);
             let view = machine.snapshot(GROUP).expect("it gives a snapshot");
-            apply(&machine, GROUP, &entries[split..], 2); // while the snapshot is written
-            let mut snapshot = Snapshot::of(view);
+            apply(&machine, GROUP, &entries[split..], 2); // these entries must not change `view`
+            let mut snapshot = InMemorySnapshot::of(view);
 
             let fresh = (self.open)(to.path());
             apply(&fresh, GROUP, &entries[..split.div_ceil(2)], 1); // `restore` must replace this state
@@ -178,7 +185,8 @@ where
         }
     }
 
-    /// Checks that a crash loses at most the last unflushed entries, and that `applied` matches the surviving state.
+    /// Checks that a crash loses at most the last unflushed entries, and that the applied index matches the surviving state.
+    /// `machine` is open in `dir`, and has applied all `entries`.
     fn restarts(&self, dir: &Path, machine: M, entries: &[Entry], state: &V) {
         let last = applied(&machine, GROUP);
         drop(machine); // nothing was flushed
@@ -201,7 +209,7 @@ where
             "another state after a restart"
         );
         machine.flush().expect("it flushes");
-        let keeps_state = machine.keeps_state();
+        let keeps_state = machine.keeps_state(); // whether it promises that flushed state survives a restart
         drop(machine);
         if keeps_state {
             let machine = (self.open)(dir);
@@ -221,6 +229,7 @@ where
     /// Checks that removing a group deletes all of its state, and affects no other group.
     fn removal(&self, dir: &Path, entries: &[Entry], [empty, state, other_state]: [&V; 3]) {
         let machine = (self.open)(dir);
+        // `batches` has used this directory without flushing. Apply whatever did not survive.
         for group in [GROUP, OTHER] {
             let surviving_index = applied(&machine, group);
             let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
@@ -284,20 +293,21 @@ fn entries<C: AsRef<[u8]>>(commands: &[C]) -> Vec<Entry> {
     (1..).zip(all).map(entry).collect()
 }
 
+/// Returns the group's applied index.
 fn applied<M: StateMachine>(machine: &M, group: GroupId) -> Index {
     let applied = machine.applied(group);
     applied.expect("it knows what it has applied")
 }
 
-/// Applies entries in batches of size `batch`, checks the applied index after each batch, and returns the outputs.
+/// Applies entries in batches of size `batch_size`, checks the applied index after each batch, and returns the outputs.
 fn apply<M: StateMachine>(
     machine: &M,
     group: GroupId,
     entries: &[Entry],
-    batch: usize,
+    batch_size: usize,
 ) -> Vec<M::Output> {
     let mut outputs = Vec::new();
-    for part in entries.chunks(batch.max(1)) {
+    for part in entries.chunks(batch_size.max(1)) {
         let part: Vec<_> = part.iter().map(|entry| (group, entry.clone())).collect();
         let results = machine.apply(&part).expect("it applies");
         assert_eq!(results.len(), part.len(), "one output for each entry");
@@ -316,10 +326,11 @@ fn apply<M: StateMachine>(
     outputs
 }
 
-/// A snapshot in memory: the machine's state, and the files that accompany it.
-struct Snapshot {
-    parts: std::vec::IntoIter<(String, Vec<u8>)>,
+/// A snapshot in memory, from which a machine restores. Its parts are the main state, and then any files that accompany it.
+struct InMemorySnapshot {
     /// The name and content of each file that has not been read yet.
+    parts: std::vec::IntoIter<(String, Vec<u8>)>,
+    /// The part that is being read.
     current_part: io::Cursor<Vec<u8>>,
 }
 
@@ -351,7 +362,7 @@ impl SnapshotOut for SnapshotParts {
     }
 }
 
-impl Snapshot {
+impl InMemorySnapshot {
     fn of(mut view: Box<dyn SnapshotView>) -> Self {
         let mut written = SnapshotParts::default();
         view.write_to(&mut written).expect("it writes its snapshot");
@@ -364,13 +375,13 @@ impl Snapshot {
     }
 }
 
-impl Read for Snapshot {
+impl Read for InMemorySnapshot {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.current_part.read(into)
     }
 }
 
-impl SnapshotIn for Snapshot {
+impl SnapshotIn for InMemorySnapshot {
     fn next_file(&mut self) -> io::Result<Option<String>> {
         let next = self.parts.next();
         Ok(next.map(|(name, bytes)| {
