@@ -1,7 +1,10 @@
 //! Passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
-//! Each shard (an event loop that runs many groups) has one [`Applier`]. The shard sends it tasks, and one batch of tasks is a
-//! *round*. Slow rounds run outside the shard's loop, so that the state machine delays no tick and no other shard.
+//! Each shard (an event loop that runs many groups) has one [`Applier`], and sends it tasks. The processing of one batch of tasks
+//! is a *round*. Slow rounds run outside the shard's loop, so that the state machine delays no Raft tick and no other shard.
+//!
+//! For each group, the applier keeps an `ApplyState`: the index and term of the last applied entry, and the proposals that wait
+//! for their entries. A *waiter* is the value that identifies the client of such a proposal.
 //!
 //! The state machine may fail for a single group. That group is then *halted*: none of its entries is applied until its state has
 //! been replaced.
@@ -14,6 +17,7 @@ use std::sync::Arc;
 use rustc_hash::FxHashMap;
 
 pub(crate) use self::state::ApplyState;
+// `Place` is the public name of the same type.
 pub use self::state::ApplyState as Place;
 use crate::block::Entry;
 use crate::error::ProposeError;
@@ -26,7 +30,7 @@ use crate::snapshot::SnapshotTask;
 use crate::state_machine::{GroupError, Outputs, StateError, StateMachine};
 use crate::types::{GroupId, Index, Term};
 
-/// A proposal and its result.
+/// A proposal's waiter, and the proposal's result.
 pub type Completion<P, O> = (P, Result<O, ProposeError>);
 
 /// A group whose state has failed, the index at which it stopped, and the error.
@@ -36,13 +40,13 @@ pub type Halted = (GroupId, Index, GroupError);
 pub struct Applied<P, O> {
     /// The new applied index of each group, to be reported to the shard.
     pub marks: Vec<(GroupId, Index)>,
-    /// The groups that halted in this round. The shard must receive them after `marks`.
+    /// The groups that halted in this round. The shard must receive them after the applied indexes in `marks`.
     pub halted: Vec<Halted>,
     /// The number of applied entries.
     pub entries: usize,
     /// The finished proposals, whose results go to their clients.
     pub completions: Vec<Completion<P, O>>,
-    /// The tasks for the snapshot threads.
+    /// The tasks for the threads that write, restore and delete snapshots.
     pub snapshots: Vec<SnapshotTask>,
     /// The apply state of the groups that are moving to another shard. The shard must receive it after `marks`.
     pub detached: Vec<(GroupId, ApplyState<P>)>,
@@ -67,7 +71,8 @@ pub struct Applier<M, P> {
     apply_states: FxHashMap<GroupId, ApplyState<P>>,
     /// The groups whose state has failed. Their entries are dropped until that state is replaced.
     halted: BTreeSet<GroupId>,
-    /// The entries that [`Self::try_run`] did not apply. The next round applies them first.
+    /// The entries that were taken from tasks, but are not applied yet. Between rounds, these are the entries that
+    /// [`Self::try_run`] could not apply without blocking. The next round applies them first.
     deferred: Vec<(GroupId, Entry)>,
 }
 
@@ -91,8 +96,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// Like [`Self::run`], but stops at the first entry for which the state machine would block. `tasks` must contain only
-    /// entries and waiting proposals.
+    /// Like [`Self::run`], but stops at the first entry for which the state machine would block. That entry and all later
+    /// ones stay in `deferred`. `tasks` must contain only `Apply` and `Await` tasks, because the others may block.
     pub(crate) fn try_run(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
@@ -111,13 +116,15 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// Returns a task without entries if [`Self::try_run`] has deferred some. Queuing it triggers the round that applies them.
+    /// Returns an empty `Apply` task if [`Self::try_run`] has deferred entries. The caller queues it to trigger another round,
+    /// which applies those entries.
     pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
         let (group, _) = self.deferred.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
     }
 
-    /// Runs the tasks, but leaves the final batch of entries in `deferred` for the caller to apply.
+    /// Runs the tasks. The entries of `Apply` tasks are collected, and are applied only when another task depends on them. The
+    /// entries that remain at the end are left in `deferred`, for the caller to apply.
     fn run_deferring_last_entries(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
@@ -133,6 +140,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 _ => None,
             });
             match task {
+                // A proposal waits for the output of the entry with this index and term.
                 ApplyTask::Await(group, index, term, waiter) => {
                     if self.halted.contains(&group) {
                         let unknown = (waiter, Err(ProposeError::Unknown));
@@ -174,6 +182,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                         apply_state.map_or(Index::ZERO, |apply_state| apply_state.applied.0);
                     self.halt(group, applied, error, &mut round);
                 }
+                // The replacement of the damaged state has begun. The entries before this task are still dropped.
                 ApplyTask::Resume(group) => {
                     self.apply(&mut entries, &mut round)?;
                     self.halted.remove(&group);
@@ -191,7 +200,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.save(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                // A state machine that stores its own state is flushed instead of writing a snapshot.
+                // `Keep` flushes a state machine that stores its own state, up to `index`. No snapshot file is written.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply(&mut entries, &mut round)?;
                     let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
@@ -211,7 +220,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         Ok(round)
     }
 
-    /// Applies and removes all `entries`. Those of halted groups are dropped.
+    /// Applies `entries`, and leaves the vector empty. The entries of halted groups are dropped.
     fn apply(
         &mut self,
         entries: &mut Vec<(GroupId, Entry)>,
@@ -261,7 +270,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             }
             let (applied, _) = apply_state.applied;
             if round.entries > entry_count_before {
-                // A report for the same group at the end of the list is updated instead of repeated.
+                // Report the new applied index. If the last element of `marks` is for the same group, update that element.
                 match round.marks.last_mut() {
                     Some((last_group, index)) if *last_group == group => *index = applied,
                     _ => round.marks.push((group, applied)),
@@ -289,7 +298,8 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
-    /// Returns a task that writes a snapshot of the current state, or `Skip` if no snapshot can be taken.
+    /// Returns a task that writes a snapshot from a *view* (a point-in-time copy) of the group's state. Returns `Skip` if no
+    /// snapshot can be taken.
     fn save<O>(
         &mut self,
         group: GroupId,
@@ -300,7 +310,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             return Ok(SnapshotTask::Skip(group));
         }
         match self.machine.snapshot(group) {
-            // A state machine may accept entries, apply them later, and fail on one. Its applied index must therefore be checked.
+            // A state machine may accept entries, apply them later, and fail on one. Its state may thus be behind the snapshot's index.
             Ok(view) if self.has_applied(group, snapshot.index) => {
                 Ok(SnapshotTask::Save(group, snapshot, view))
             }
@@ -313,6 +323,7 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
+    /// Whether the state machine's applied index for the group is exactly `index`.
     fn has_applied(&self, group: GroupId, index: Index) -> bool {
         let applied = self.machine.applied(group);
         applied.is_ok_and(|applied| applied == index)
@@ -348,11 +359,11 @@ impl<P> ApplyState<P> {
 
     /// Registers a proposal that waits for the entry with this index and term.
     ///
-    /// Three cases are resolved at once, because in an idle group no later entry would resolve them:
+    /// In three cases a proposal fails immediately, because in an idle group no later entry would complete it:
     /// - The index is already applied: a follower learned the proposal's index only after the entry itself. The outcome is unknown.
-    /// - The term is older than that of the last applied entry. The proposal was replaced.
-    /// - A new leader has reused an index. The earlier proposals at or above that index fail with an unknown outcome, because
-    ///   a third leader could still commit their entries.
+    /// - The term is older than that of the last applied entry. The proposal can never commit, and fails as `Replaced`.
+    /// - Other proposals already wait at or above this index, so a new leader has overwritten their entries. Those proposals fail.
+    ///   Their outcome is unknown, because a later leader could still commit their entries.
     fn add_waiter<O>(
         &mut self,
         (index, term, waiter): (Index, Term, P),

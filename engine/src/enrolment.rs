@@ -3,9 +3,11 @@
 //! Raft assumes that a voter never loses its disk. A group cannot check this on its own: two initial members that have lost their
 //! disks look exactly like two initial members of a new group.
 //!
-//! A cluster therefore registers its nodes in a metadata group, called the *directory*. Each node's disk has a random id, its
-//! *incarnation*. The directory permanently binds each node id to one incarnation. A node that has stored its binding is
-//! *enrolled*, and admits only peers that the same directory has bound.
+//! A cluster therefore registers its nodes in a Raft group for metadata. That group is called the *directory*, and is unrelated to
+//! a node's data directory on disk.
+//!
+//! Each node's disk has a random id, its *incarnation*. The directory permanently binds each node id to one incarnation. A node that
+//! has stored its binding is *enrolled*, and admits only peers that the same directory has bound.
 //!
 //! Both ends of a connection check their peer in the handshake. `docs/internals/cluster.md#enrolment` lists which connections
 //! are checked, and which peers are admitted.
@@ -18,7 +20,9 @@ use crate::types::NodeId;
 /// A node's copy of the directory's bindings. It may lack recent ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roster {
+    /// The id of the directory, which differs from cluster to cluster.
     directory: NonZeroU64,
+    /// The incarnation to which each node id is bound.
     incarnations: BTreeMap<NodeId, u64>,
 }
 
@@ -53,7 +57,7 @@ impl Roster {
         self.directory
     }
 
-    /// Whether the node's id is bound to another incarnation.
+    /// Whether the roster binds `node` to an incarnation other than `incarnation`.
     pub fn contradicts(&self, node: NodeId, incarnation: u64) -> bool {
         let known = self.incarnations.get(&node);
         known.is_some_and(|known| *known != incarnation)
@@ -61,7 +65,8 @@ impl Roster {
 
     /// Checks whether a peer may connect. `directory` is the id of the directory by which the peer claims to be enrolled.
     ///
-    /// A listed peer is admitted even if it names no directory: it was enrolled while it was running, and may not know that yet.
+    /// A peer in the roster is admitted even if it names no directory: it was enrolled while it was running, and may not know that
+    /// yet. A peer that names this directory is admitted even if it is not in the roster, because the roster may be out of date.
     pub fn admit(
         &self,
         node: NodeId,

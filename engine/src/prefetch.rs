@@ -1,7 +1,7 @@
 //! Hints that load memory into the CPU cache before it is used. They change no result.
 //!
-//! With thousands of busy groups, a group's memory leaves the cache between two visits. Following each pointer then costs one
-//! cache miss after another. A loop over groups knows which groups come next, so it can overlap their misses.
+//! With thousands of busy groups, a group's memory leaves the cache before the group is processed again. Each pointer that is
+//! followed then costs a cache miss. A loop over groups knows which groups come next, so it can overlap their misses.
 
 use crate::block::Block;
 use crate::raft::message::Message;
@@ -20,9 +20,10 @@ pub fn value<T: ?Sized>(value: &T) {
     }
 }
 
-/// Prefetches the first block of upcoming items in two stages: the `Block` itself, and later the start of its bytes.
+/// Prefetches for a loop whose items hold blocks (encoded runs of log entries). Call it once in each iteration.
 ///
-/// `ahead(n)` returns the blocks of the item that is `n` positions ahead of the loop.
+/// `ahead(n)` returns the blocks of the item that is `n` positions ahead of the loop. Only an item's first block is prefetched,
+/// in two steps: first the `Block` value, which holds the pointer to the bytes, and some iterations later the start of the bytes.
 #[inline]
 pub fn blocks<'a>(ahead: impl Fn(usize) -> Option<&'a [Block]>) {
     if let Some([block, ..]) = ahead(2 * PREFETCH_DISTANCE) {

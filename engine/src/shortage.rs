@@ -9,7 +9,9 @@ use std::io::{self, ErrorKind};
 /// The error codes `ENFILE` and `EMFILE` (too many open files), which have no [`ErrorKind`].
 const NO_DESCRIPTOR: [i32; 2] = [23, 24];
 
-/// Whether an error, or one of its causes, is such a shortage. A failed sync must not be retried even then.
+/// Whether an error, or one of its causes, is a shortage of file descriptors or kernel memory.
+///
+/// A failed `fsync` must not be retried even if this returns true, because a second one can succeed although the data is lost.
 pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else {
         return error.source().is_some_and(is_shortage);
@@ -21,8 +23,8 @@ pub fn is_shortage(error: &(dyn Error + 'static)) -> bool {
 
 /// Whether an error is an operating system error with one of these codes.
 ///
-/// This compares text because of the `tempfile` crate. It wraps an error in a private type, for which `raw_os_error` returns
-/// `None` and `source` skips the original. Only the original's message remains, followed by a path.
+/// The function compares error messages, because the `tempfile` crate hides the code. That crate wraps an error in a private type,
+/// for which `raw_os_error` returns `None` and `source` skips the original. Only the original's message remains, followed by a path.
 pub fn has_code(error: &io::Error, codes: &[i32]) -> bool {
     let text = error.to_string();
     let starts_with_message_of =

@@ -1,13 +1,13 @@
 //! Snapshots: the state of one group at some log index, which replaces the log up to that index (Raft §7).
 //!
 //! - **Create.** The state machine returns a point-in-time view, and [`SnapshotStore::save`] writes it to a file. The log is then
-//!   compacted. A state machine that stores its own state only needs a flush, and no file.
+//!   compacted. A state machine that keeps its state on disk needs no file for that: it is flushed instead.
 //! - **Send.** The leader's transport copies the file into the peer's store, and then delivers `InstallSnapshot` to the peer.
 //! - **Install.** The peer durably resets its log to an empty one that begins after the snapshot. Its state machine then restores
 //!   the file.
 //!
 //! Three rules make this safe against crashes:
-//! - A file is complete and durable under its final name before it is announced.
+//! - A file is complete and durable under its final name before the store lists it.
 //! - The log is compacted only up to such a file, or up to the state that the state machine has made durable itself.
 //! - The state machine restores a received snapshot only after the log has been reset.
 //!
@@ -61,7 +61,7 @@ pub enum SnapshotError {
     /// The snapshot does not exist. Create or fetch another one.
     #[error("group {group}: there is no snapshot at {index}")]
     NotFound { group: GroupId, index: Index },
-    /// The file is corrupt and has been set aside. Create or fetch another snapshot.
+    /// The file is corrupt, and the store no longer lists it. Create or fetch another snapshot.
     #[error("group {group}: the snapshot at {index} is damaged: {what}")]
     Damaged {
         group: GroupId,
@@ -110,8 +110,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
     /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes.
     ///
-    /// With `None`, the deletion is durable. It also covers the snapshots that are still being written or received: the store
-    /// will never list them.
+    /// If `keep` is `None`, all snapshots are deleted, and the deletion is durable. It then also covers the snapshots that are still
+    /// being written or received: the store will never list them.
     ///
     /// # Errors
     /// Returns the disk's I/O error.
@@ -133,7 +133,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable. The store stops listing a corrupt file.
     fn verify(&self, group: GroupId, index: Index) -> Result<(), SnapshotError>;
 
-    /// Starts to receive a snapshot file with this length and checksum. The store chooses the file's name.
+    /// Starts to receive a snapshot file. The sender has announced its length (`bytes`) and checksum. The store chooses its name.
     ///
     /// # Errors
     /// Returns [`SnapshotError::NoRoom`] before anything is written, if the file would not fit.
@@ -202,7 +202,7 @@ pub enum SnapshotSending {
     Suspect,
 }
 
-/// Identifies a snapshot transfer.
+/// The id of an outgoing snapshot transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Travelling {
     /// The group.
@@ -217,22 +217,24 @@ pub struct Travelling {
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// Flushes a state machine that stores its own state, and so needs no snapshot file.
+    /// `Keep(group, index, keep_snapshots_from)` flushes a state machine that keeps its state on disk, and writes no snapshot file.
     ///
-    /// The first index is the one up to which the state must become durable; zero skips the flush. The snapshots before the second
-    /// index are deleted afterwards.
+    /// The state must become durable up to `index`; zero skips the flush. The snapshots before `keep_snapshots_from` are deleted
+    /// afterwards.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
     /// Verifies the snapshot at this index, after a transfer that may have failed because of the file.
     Verify(GroupId, Index),
-    /// Deletes the snapshots that were received for a group that is not on this node.
+    /// Deletes the snapshots that were received for a group of which this node has no replica.
     Forget(GroupId),
     /// Deletes a group's state and snapshots.
     Remove(GroupId),
-    /// Reports that a requested snapshot cannot be taken, because the group's state has failed.
+    /// Does no work, and yields [`SnapshotDone::NotSaved`]. It replaces a snapshot that cannot be taken, because the group's state has
+    /// failed.
     Skip(GroupId),
-    /// Reports that a requested snapshot cannot be taken at the moment, or has become unnecessary.
+    /// Does no work, and yields [`SnapshotDone::Postponed`]. It replaces a snapshot that cannot be taken at the moment, or that has
+    /// become unnecessary.
     Postpone(GroupId),
 }
 
@@ -268,13 +270,13 @@ pub enum SnapshotDone {
     Lost(Index),
     /// No snapshot was written, because the group's state is corrupt.
     Unsound(GroupError),
-    /// The state machine could not restore the snapshot at this index, although its file may be intact.
+    /// A restore failed in the state machine, which did not accept the snapshot at this index. The file may be intact.
     NotTaken(Index, GroupError),
-    /// The verification found no corruption, or an I/O error prevented it.
+    /// The snapshot is not known to be corrupt: it has passed the verification, or an I/O error prevented the verification.
     Verified,
-    /// The snapshot at this index is missing or corrupt, so a new one must be taken.
+    /// The verification found the snapshot at this index missing or corrupt, so a new one must be taken.
     Unusable(Index),
-    /// The snapshots of a group that is not on this node were deleted.
+    /// [`SnapshotTask::Forget`] has ended.
     Forgotten,
     /// The group's state was deleted, and so were the snapshots at these indexes.
     Removed(Vec<Index>),
@@ -297,10 +299,10 @@ impl SnapshotTask {
         }
     }
 
-    /// Runs the task. Blocks.
+    /// Runs the task, and blocks until it is done.
     ///
     /// # Errors
-    /// Fails if the state machine as a whole has failed.
+    /// Fails if the state machine as a whole has failed. A failure of only this group's state is reported in the outcome.
     pub fn run<M: StateMachine>(
         self,
         machine: &M,
@@ -376,8 +378,8 @@ impl SnapshotTask {
     }
 }
 
-/// Whether a log is long enough to justify a snapshot of the whole state. The threshold is a quarter of the state's size, not
-/// counting its first 4 MiB. A snapshot then writes at most four bytes for each logged byte, plus those 4 MiB.
+/// Whether a log is long enough to justify a snapshot of the whole state. The log must have at least a quarter of the state's size,
+/// not counting the state's first 4 MiB. A snapshot then writes at most four bytes for each logged byte, plus those 4 MiB.
 #[doc(hidden)]
 pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
     const CHEAP_BYTES: u64 = 4 << 20;
@@ -424,6 +426,7 @@ pub fn restore<M: StateMachine>(
     }
 }
 
+/// Opens the snapshot's file and restores the state from it. Retries after transient errors.
 fn load_and_restore<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,

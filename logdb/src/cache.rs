@@ -1,10 +1,12 @@
 //! A cache of the most recently written batches, so that reads of recent entries do not touch the disk.
 //!
-//! A batch enters the cache before it is written, and stays at least until it is durable. Until it enters, reads use its
-//! [`crate::batch::PendingBatch`]. An entry is therefore readable at all times.
+//! A *batch* is one disk write of the log, and holds blocks of entries of many groups. Batches have consecutive sequence numbers.
 //!
-//! The size limit counts the batches' lengths, not their buffers' capacities. A buffer's capacity is at most [`MAX_SLACK`] times
-//! its batch's length. The large buffers of a write burst are therefore freed, and not reused for small batches.
+//! While a batch is being filled, reads use its [`crate::batch::PendingBatch`]. The batch then enters the cache before it is written,
+//! and stays at least until it is durable. An entry is therefore readable at all times.
+//!
+//! The size limit counts the batches' lengths, not their buffers' capacities. To bound the memory anyway, a buffer's capacity is at
+//! most [`MAX_SLACK`] times its batch's length. The large buffers of a write burst are therefore freed, and not reused for small batches.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -56,7 +58,7 @@ impl BatchCache {
         PageBuffer::with_capacity(self.newest_bytes)
     }
 
-    /// Adds the next batch, and returns it for the write.
+    /// Adds the next batch, and returns a reference through which the caller writes it to disk.
     pub(crate) fn push(&mut self, sequence: u64, mut batch: PageBuffer) -> Arc<PageBuffer> {
         if self.batches.is_empty() {
             self.first = sequence;
@@ -84,7 +86,8 @@ impl BatchCache {
         Some(Bytes::from_owner(Part { batch, range }))
     }
 
-    /// Evicts the oldest batches until the rest fits into `max_bytes`. Batches after `durable` are never evicted.
+    /// Evicts the oldest batches until the rest fits into `max_bytes`. `durable` is the sequence number of the last durable batch.
+    /// Later batches are never evicted.
     pub(crate) fn shrink(&mut self, max_bytes: u64, durable: u64) {
         while self.bytes > max_bytes && self.first <= durable {
             let Some(batch) = self.batches.pop_front() else {
@@ -107,7 +110,7 @@ impl BatchCache {
     }
 }
 
-/// Returns whether a buffer can hold `bytes`, and is at most [`MAX_SLACK`] times as large.
+/// Returns whether a buffer's capacity is at least `bytes`, and at most [`MAX_SLACK`] times `bytes`.
 fn has_suitable_capacity(buffer: &PageBuffer, bytes: usize) -> bool {
     (bytes..=MAX_SLACK * bytes).contains(&buffer.capacity())
 }

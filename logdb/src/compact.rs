@@ -2,29 +2,38 @@
 //!
 //! The log of all groups is a sequence of *segment* files. It is written in *batches*, each with a header and a sequence number.
 //! A record is *live* until a later one supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
-//! A segment is *dead* when it has no live record. The compactor works in *turns*, which are steps of bounded size.
+//! A segment is *dead* when it has no live record. Each batch header names the oldest segment that is still needed, and thereby
+//! declares all older segments unneeded.
+//!
+//! The *compactor* does this garbage collection in *turns*, which are steps of bounded size. Its work is distinct from Raft's *log
+//! compaction*, by which one group discards its old entries.
 //!
 //! Invariants:
 //! - **Only the oldest segment is freed**, so a record never leaves the log before the records that it supersedes. Otherwise:
 //!   1. segment 4 truncates entries of segment 3;
 //!   2. segment 4 is recycled first;
-//!   3. a restart finds the entries of segment 3 again, which undoes a conflict that Raft had resolved (atomix#553).
-//! - **A segment is dead only when all records that supersede its own are durable.** Otherwise: 1. a removal is queued, and
-//!   the segment is recycled; 2. the node crashes before the removal is synced; 3. the group exists, but has lost its entries.
-//! - **A segment's file is changed only after a durable header has declared it unneeded** (the header's `oldest`). Recovery
-//!   therefore knows which segments must exist, without a manifest. Otherwise: 1. the file of a needed segment is
-//!   lost; 2. recovery assumes that it was recycled; 3. the node votes with an incomplete log.
-//! - **Two durable headers must declare it unneeded.** The last batch can become corrupt before a later one proves that it was
-//!   durable, and recovery then discards it as torn. Otherwise: 1. only the last batch declares segment 3 unneeded; 2. segment 3
-//!   is reused, and that batch becomes corrupt; 3. the previous header requires segment 3, so the log can be neither opened nor
-//!   repaired.
+//!   3. a restart finds the entries of segment 3 again, which undoes a conflict that Raft had resolved (Atomix's issue 553).
+//! - **A segment is dead only when all records that supersede its own are durable.** Otherwise:
+//!   1. a group's removal is queued, and the segment is recycled;
+//!   2. the node crashes before the removal is synced;
+//!   3. the group exists, but has lost its entries.
+//! - **A segment's file is reused or deleted only after a durable header has declared it unneeded.** Recovery therefore knows which
+//!   segments must exist, without a manifest. Otherwise:
+//!   1. the file of a needed segment is lost;
+//!   2. recovery assumes that it was recycled;
+//!   3. the node votes with an incomplete log.
+//! - **A second durable header must confirm that declaration.** Recovery cannot distinguish a corrupt last batch from a torn write,
+//!   so it discards that batch. With a single header:
+//!   1. only the last batch declares segment 3 unneeded;
+//!   2. segment 3 is reused, and that batch becomes corrupt;
+//!   3. the previous header requires segment 3, so the log can be neither opened nor repaired.
 //! - **A segment with readers is deleted instead of reused.** The readers' bytes stay valid, and occupy disk space until they
 //!   are dropped.
 //! - **The live records of the oldest segment are appended again** once the log exceeds [`SPACE_FACTOR`] times its live bytes
 //!   plus [`SPACE_SEGMENTS`] segments, so an idle group never pins disk space. An earlier rewrite would be wasted, because the
-//!   oldest segment nearly always dies by itself. A group's *small state* (hard state, description and compaction point) is
-//!   rewritten as one checkpoint item. Its entries are rewritten as moved blocks, which replace the same entries and no others.
-//!   Both are taken from the index under the lock that orders the log, so they are current at their position in the log.
+//!   oldest segment nearly always dies by itself. A group's *small state* (hard state, metadata and last compacted entry) is
+//!   rewritten as one *checkpoint* record. Its blocks of entries are rewritten as *moved* blocks, which truncate no later entries.
+//!   Both are checked against the in-memory index under the lock that orders all writes, so no outdated record is appended.
 //! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
 //!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
 
@@ -42,7 +51,7 @@ use crate::segment::SegmentId;
 use crate::state::{BlockRead, State};
 use crate::writer::Shared;
 
-/// The log's size is limited to this many times its live bytes, plus [`SPACE_SEGMENTS`] segments. With this factor, compaction
+/// The log's size is limited to this many times its live bytes, plus [`SPACE_SEGMENTS`] segments. With this factor, the compactor
 /// rewrites at most one byte for each appended byte.
 pub const SPACE_FACTOR: u64 = 2;
 /// Segments that a small log may use without being compacted.
@@ -51,11 +60,13 @@ pub const SPACE_SEGMENTS: u64 = 2;
 const GROUPS_PER_TURN: usize = 256;
 /// The approximate maximum of block bytes that one turn moves.
 const BYTES_PER_TURN: u64 = 1 << 20;
-/// The limits of a throttled turn, in bytes and in blocks. Appends wait for the lock while a turn's blocks are copied.
+/// The limits of a *throttled* turn, in bytes and in blocks. Appends wait for the lock while a turn's blocks are copied. The
+/// compactor therefore uses smaller turns, with pauses, as long as it keeps up with the log's growth.
 const THROTTLED_BYTES: u64 = 64 << 10;
 const THROTTLED_BLOCKS: usize = 128;
 /// A throttled turn pauses at its end, and after reading for this long. Reading is slow because a group's blocks are scattered.
 const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
+/// The length of each such pause.
 const PAUSE: Duration = Duration::from_millis(8);
 
 /// The cursor at the start of a search for live records.
@@ -67,18 +78,18 @@ struct Move {
     read: BlockRead,
 }
 
-/// The records that one turn moves out of the victim, which is the oldest segment that is still needed.
+/// The records that one turn moves out of the *victim*, which is the oldest segment that is still needed.
 #[derive(Default)]
 struct Plan {
     moves: Vec<Move>,
-    /// The groups whose small state (hard state, description and compaction point) is in the victim.
+    /// The groups whose small state is at least partly in the victim.
     checkpoints: Vec<GroupId>,
     /// The sequence number of the victim's last batch.
     through: u64,
 }
 
 impl Plan {
-    /// Returns whether the plan moves any record, in which case the victim may hold more.
+    /// Returns whether the plan moves any record. If so, another turn must check whether the victim holds further live records.
     fn found_something(&self) -> bool {
         !self.moves.is_empty() || !self.checkpoints.is_empty()
     }
@@ -89,12 +100,13 @@ pub(crate) struct Compactor {
     shared: Arc<Shared>,
     /// The group and the entry at which the search for live records continues.
     cursor: (GroupId, Index),
-    /// A segment whose remaining blocks are all unreadable, and its live bytes at that time. It is skipped until they decrease.
+    /// A segment in which the last search found unreadable blocks, and its live bytes at that time. The segment is skipped until
+    /// its live bytes decrease.
     unreadable: Option<(SegmentId, u64)>,
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
     last_move_sequence: u64,
-    /// Whether turns may be throttled, because the log grows slowly.
+    /// Whether turns may be throttled. The owner sets this while the log grows slowly and the disk has space.
     pub(crate) may_throttle: bool,
     /// Whether the current turn is throttled.
     is_throttled: bool,
@@ -117,6 +129,8 @@ enum Round {
 }
 
 impl Round {
+    /// Returns the next state of a log that is oversized. `active` is the segment that is being written, and `live` is the log's
+    /// live bytes.
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
             Self::Done => Self::Rewriting { last: active },
@@ -153,7 +167,7 @@ impl Compactor {
         self.is_throttled = false;
         {
             let mut state = shared.state.lock();
-            // A fenced log has failed, and writes nothing more.
+            // A fenced log has failed, and writes nothing more. `state.durable` is the sequence number of the newest durable batch.
             let is_stopped = state.closing || state.fenced.is_some();
             if is_stopped || !state.is_compaction_due || state.durable < self.last_move_sequence {
                 return false;
@@ -172,13 +186,14 @@ impl Compactor {
             self.execute(&plan);
             self.cursor != START
         });
-        // `put` wakes the log's writer if the closure returns `Ok`.
+        // `put` runs the closure under the lock, and wakes the log's writer if the closure returns `Ok`.
         let put = shared.state.put(|state| {
-            // Two durable headers have declared all dead segments unneeded.
+            // Whether two durable headers have declared all dead segments unneeded. `oldest_confirmed` is the oldest needed
+            // segment according to the second-newest durable header.
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
-                // Without other traffic, empty batches carry the headers that declare segments unneeded.
-                state.make_pending(0, u64::MAX);
+                // No batch is pending, so an empty one is started to carry the next such header.
+                state.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX);
             }
             if state.pending.is_empty() {
                 return Err(()); // the writer need not be woken
@@ -191,9 +206,10 @@ impl Compactor {
         put.is_ok() || is_search_unfinished
     }
 
-    /// Frees the segments that two durable headers have declared unneeded, and reports the reclaimed entries to the observer.
+    /// Frees the segments that two durable headers have declared unneeded, and tells the observer (the engine) which compacted
+    /// entries no longer take disk space.
     fn free_dead_segments(&self) {
-        let mut retired = Vec::new(); // unmapping takes milliseconds, so they are dropped after the lock
+        let mut retired = Vec::new(); // unmapping a segment takes milliseconds, so these are dropped after the lock is released
         let reclaimed = {
             let mut state = self.shared.state.lock();
             let oldest_confirmed = state.oldest_confirmed;
@@ -227,7 +243,8 @@ impl Compactor {
         }
     }
 
-    /// Returns the last sequence number of the oldest needed segment, if the log is oversized or will be with its next segment.
+    /// Returns the last sequence number of the oldest needed segment, if that segment is to be rewritten now. That is the case
+    /// during a round, which starts when the log is oversized, or will be with its next segment. Also decides whether to throttle.
     fn victim(&mut self, state: &State) -> Option<u64> {
         let active = state.table.active();
         // Space for the next segment is freed only shortly before it is needed, because more records die by themselves meanwhile.
@@ -335,7 +352,8 @@ impl Compactor {
                 continue;
             };
             let item = Item::Checkpoint(group.state.clone());
-            state.make_pending(0, self.shared.options.batch_bytes);
+            // `make_pending` starts a new batch if none has room.
+            state.make_pending(/* more */ 0, self.shared.options.batch_bytes);
             state.push(*id, &item, None);
         }
         self.last_move_sequence = state
@@ -359,6 +377,7 @@ impl Compactor {
         }
     }
 
+    /// Appends a copy of a block to the pending batch, if the index still points to the original.
     fn move_block(&self, state: &mut State, from: &Move, packed: &Packed) {
         let group = state.index.group(from.group);
         let mut spans = group

@@ -1,31 +1,35 @@
-//! Decides which thread runs the writer: the log's own thread, or a caller that waits for its append and finds the writer idle.
+//! Decides which thread writes the log's queued appends to the disk.
+//!
+//! Appends are collected in numbered *batches*. The *writer* is the object that writes and syncs them, and a thread must *claim*
+//! it first. Normally the log's own thread does that. A caller that waits for its append and finds the writer unclaimed claims it
+//! itself, because a lone append then needs no thread switch.
 //!
 //! ```text
-//! caller: put ─▶ writer idle: claim it, write until its batch is durable ─▶ release ─────┐
+//! caller: put ─▶ writer free: claim it, write until the batch is durable ─▶ release ─────┐
 //! caller: put ─▶ writer claimed: sleep until its batch is durable                        │ if work remains
 //! thread: sleep ────────────────────────────────────────────── claim the writer ◀────────┘
 //! ```
 //! Invariants:
 //! - At most one thread has claimed the writer, and only that thread releases the claim.
 //! - **Queued work always has a thread that will write it.** A caller that releases the writer while work remains wakes the log's
-//!   thread. A caller that adds work while the writer is idle either claims it or wakes that thread. Otherwise: 1. an append is
-//!   queued; 2. no thread writes it; 3. its caller sleeps for ever.
+//!   thread. A caller that adds work while the writer is unclaimed either claims it or wakes that thread. Otherwise no thread
+//!   would write that work, and the caller would sleep for ever.
+//!
+//! The log's thread has one more job. Each batch's header records which earlier batch was durable. Recovery needs this *proof* to
+//! distinguish corruption from a write that a crash interrupted. The newest batch is *unproven*, because it has no successor. When
+//! the log has been idle for a while, its thread therefore appends an empty batch as the proof.
+//!
+//! The log's thread does not spin before it sleeps, because spinning is slower under light load on two cores.
 //!
 //! The module does not depend on the rest of the log, so that tests can run it under a scheduler that explores many thread
 //! interleavings (`tests::handoff`).
-//!
-//! A caller writes by itself because a lone append then needs no thread switch. The log's thread does not spin before it
-//! sleeps, because spinning is slower under light load on two cores.
-//!
-//! Each batch header records which earlier batch was durable. Recovery needs this *proof* to distinguish corruption from a write
-//! that a crash interrupted. The newest batch has no successor, so an idle log appends an empty batch as its proof.
 
 use std::time::Duration;
 
 use super::sync::{Condvar, Guard, Mutex, lock, wait, wait_timeout};
 use super::waiting::{DurableSignal, Fenced};
 
-/// The delay before the thread tries again to get a segment from a full disk.
+/// The delay before the log's thread tries again to create a segment (a file of the log) on a full disk.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(100);
 
 /// The idle time after which the log's thread writes an empty batch, as proof that the newest batch was durable.
@@ -60,7 +64,7 @@ pub(crate) trait WriteQueue {
     fn idle_timer_armed(&mut self) -> &mut bool;
 }
 
-/// The operations of the thread that has claimed the writer.
+/// The writer's operations. Only the thread that has claimed the writer calls them.
 pub(crate) trait Turns {
     /// Makes the oldest pending batch durable.
     fn turn(&mut self) -> Turn;
@@ -73,7 +77,9 @@ pub(crate) trait Turns {
 /// A [`WriteQueue`] under a lock, with the signals that wake the log's thread and the waiting callers.
 pub(crate) struct Handoff<D> {
     queue: Mutex<D>,
+    /// Wakes the log's thread.
     wake: Condvar,
+    /// Wakes the callers that wait for a batch.
     durable: DurableSignal,
 }
 
@@ -91,7 +97,7 @@ impl<D: WriteQueue> Handoff<D> {
         lock(&self.queue)
     }
 
-    /// Adds work with `put`, and returns without waiting for the write.
+    /// Calls the closure `put`, which adds work to the queue. Does not wait for the write.
     pub(crate) fn put<E>(&self, put: impl FnOnce(&mut D) -> Result<(), E>) -> Result<(), E> {
         let mut queue = self.lock();
         put(&mut queue)?;
@@ -103,8 +109,10 @@ impl<D: WriteQueue> Handoff<D> {
         Ok(())
     }
 
-    /// Adds work with `put`, which returns the sequence number of its batch. Waits until that batch is durable or the
-    /// log is fenced. If `writer` is `None`, another thread must do the writing.
+    /// Calls the closure `put`, which adds work to the queue and returns the sequence number of its batch. Then waits until that
+    /// batch is durable. The outer error is that of `put`, and the inner one means that the log was fenced first.
+    ///
+    /// This thread writes the batch itself if `writer` is given and unclaimed. If `writer` is `None`, another thread must write it.
     pub(crate) fn put_durable<E>(
         &self,
         writer: Option<&Mutex<impl Turns>>,
@@ -113,6 +121,7 @@ impl<D: WriteQueue> Handoff<D> {
         let (sequence, writer) = {
             let mut queue = self.lock();
             let sequence = put(&mut queue)?;
+            // Claim the writer if it is unclaimed. `writer` remains `Some` only in that case.
             let writer_claimed = queue.writer_claimed();
             let writer = writer.filter(|_| !*writer_claimed);
             *writer_claimed |= writer.is_some();
@@ -134,7 +143,8 @@ impl<D: WriteQueue> Handoff<D> {
         self.release_writer();
     }
 
-    /// Releases the claim on the writer, and wakes the log's thread if work remains.
+    /// Releases the claim on the writer. Wakes the log's thread if work remains, if the log is closing, or if that thread must
+    /// start its idle timer for an unproven batch.
     fn release_writer(&self) {
         let mut queue = self.lock();
         *queue.writer_claimed() = false;
@@ -144,8 +154,8 @@ impl<D: WriteQueue> Handoff<D> {
         }
     }
 
-    /// Puts the log's thread to sleep until it has work. The returned flag is true if the log was idle for
-    /// [`IDLE_TIMEOUT`], and the only work is to prove the newest batch.
+    /// Puts the log's thread to sleep until it has work and the writer is unclaimed. Returns the locked queue, and whether the only
+    /// work is to prove the newest batch, because the log was idle for [`IDLE_TIMEOUT`].
     fn sleep(&self) -> (Guard<'_, D>, bool) {
         let mut queue = self.lock();
         loop {
@@ -170,7 +180,7 @@ impl<D: WriteQueue> Handoff<D> {
     /// Runs the log's thread, which writes whenever no caller does. Returns when the log is closed and drained, or fenced.
     pub(crate) fn run(&self, writer: &Mutex<impl Turns>) {
         loop {
-            // `is_closing` is read before the turns. If it is set, no append can arrive after them.
+            // `is_closing` is read before the writer runs. If it is set, no more appends can arrive, so `Turn::Idle` is final.
             let (is_closing, is_idle) = {
                 let (mut queue, is_idle) = self.sleep();
                 *queue.writer_claimed() = true;
@@ -179,6 +189,7 @@ impl<D: WriteQueue> Handoff<D> {
             if is_idle {
                 lock(writer).on_idle();
             }
+            // Write batches until a turn has another outcome than `Worked`.
             let turn = {
                 let mut writer = lock(writer);
                 let turns = std::iter::repeat_with(|| writer.turn());
@@ -191,7 +202,8 @@ impl<D: WriteQueue> Handoff<D> {
                 Turn::Idle if is_closing => return lock(writer).finish(),
                 Turn::Worked | Turn::Idle => self.release_writer(),
                 Turn::Full => {
-                    // The claim is kept, so that appends do not wake this thread. Otherwise each append would query the disk.
+                    // The claim is kept during the wait, so that appends do not wake this thread. Otherwise each append would
+                    // make it query the disk's free space again.
                     let (queue, timeout) = (self.lock(), FULL_DISK_RETRY);
                     let (mut queue, _) = wait_timeout(&self.wake, &self.queue, queue, timeout);
                     *queue.writer_claimed() = false;

@@ -1,14 +1,18 @@
 //! The in-memory index, which locates each group's current state and entries in the log.
 //!
 //! The log is a sequence of numbered *batches* in segment files. A batch holds *items*, each of which is one change of one group.
-//! An item appends a block of entries, or sets part of the group's *small state*: its metadata, hard state and compaction point.
+//! An item appends a block of entries, or sets part of the group's *small state*: its metadata, its hard state, and its compaction
+//! point (the index and term of the last compacted entry). A *checkpoint* item sets all three at once.
 //! Recovery applies the same items in the same order as the original writes, and thus rebuilds the same index.
 //!
 //! An item is *live* until a later item supersedes it, and is then *dead*. The index counts the live bytes of each segment, so that
 //! a segment without any can be reused. A parameter `superseded_by` is the sequence number of the later item's batch.
 //!
-//! Invariants, checked by [`Index::check_gapless`] after recovery:
-//! - A group's [`Span`]s (ranges of entries) are in index order without gaps, starting after the last compacted entry.
+//! [`Index`] is the type of this in-memory index. The Raft index of an entry is called `LogIndex` in this file.
+//!
+//! Invariants:
+//! - A group's [`Span`]s (ranges of entries) are in order and without gaps, starting after the last compacted entry.
+//!   [`Index::check_gapless`] checks this after recovery.
 //! - Each live item is counted exactly once in the live bytes of its segment.
 //!
 //! During recovery, the spans may have temporary gaps. Old entries are copied forward before their segment is reused, so they can
@@ -28,7 +32,8 @@ use crate::segment::SegmentTable;
 
 /// The bytes that each item adds to the live bytes, in addition to its payload.
 const ITEM_BYTES: u64 = 32;
-/// The span list grows one slot at a time up to this length. That saves memory, because most groups are idle and have few spans.
+/// Up to this length, the capacity of a span list grows by one instead of doubling. That saves memory, because most groups are idle
+/// and have few spans.
 const FEW_SPANS: usize = 4;
 
 /// Where a block is stored.
@@ -38,8 +43,9 @@ pub(crate) struct Position {
     pub(crate) sequence: u64,
     /// The offset from the start of the batch.
     pub(crate) offset: u32,
+    /// The length on disk, which may be compressed.
     pub(crate) bytes: u32,
-    /// The uncompressed length. `bytes` is the stored length.
+    /// The uncompressed length.
     pub(crate) block_bytes: u32,
     /// The checksum from the block's item, which detects a different but valid block at this position.
     pub(crate) checksum: u32,
@@ -54,8 +60,8 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// The batch that holds one part of a group's small state, if any. The value is the sequence number plus one, so that the option
-/// fits into a word.
+/// The location of the live item for one part of a group's small state, or `None` if there is no such item. The value is the
+/// sequence number of the item's batch plus one, so that the option fits into a word.
 #[derive(Debug, Clone, Copy, Default)]
 struct LiveItem(Option<NonZeroU64>);
 
@@ -82,7 +88,9 @@ impl LiveItem {
 /// The index of one group.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
+    /// The current small state. `state.compacted` is the compaction point, as (index, term).
     pub(crate) state: Checkpoint,
+    // The locations of the three parts of the small state.
     meta_at: LiveItem,
     hard_state_at: LiveItem,
     compacted_at: LiveItem,
@@ -91,7 +99,7 @@ pub(crate) struct Group {
     entry_bytes: u64,
     /// The newest batch that holds a dead block of the group, or 0 if there is none.
     newest_dead_batch: u64,
-    /// The last compacted entry whose whole block is dead.
+    /// The last compacted entry whose whole block is dead. Its disk space is reclaimed when `newest_dead_batch` is freed.
     last_dead_entry: LogIndex,
 }
 
@@ -114,8 +122,8 @@ impl Group {
         self.spans.iter().skip(start)
     }
 
-    /// Returns the size of the blocks that end within `first..=last`. Sums either these blocks or the others,
-    /// whichever are fewer.
+    /// Returns the live bytes of the spans that end within `first..=last`. If those are the majority, it is faster to subtract the
+    /// other spans from the total.
     pub(crate) fn bytes_between(&self, first: LogIndex, last: LogIndex) -> u64 {
         let start = self.spans.partition_point(|s| s.last < first);
         let end = self.spans.partition_point(|s| s.last <= last).max(start);
@@ -135,7 +143,7 @@ impl Group {
         }
     }
 
-    /// Returns whether part of the small state is in a batch up to `sequence`. It must be copied before those batches are freed.
+    /// Returns whether part of the small state is in batch `sequence` or earlier. That part must be copied before its batch is freed.
     pub(crate) fn has_small_state_through(&self, sequence: u64) -> bool {
         let items = [self.meta_at, self.hard_state_at, self.compacted_at];
         items
@@ -145,6 +153,7 @@ impl Group {
     }
 
     /// Returns whether all of the group's live items were written after batch `sequence`, so that none depends on that batch.
+    /// The result is false if the group has no metadata or no hard state.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
         let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
         let has_no_older_compaction =
@@ -180,7 +189,8 @@ impl Group {
         small.chain(spans)
     }
 
-    /// Returns two figures for the disk usage report: the bytes of all entries, and the live bytes in the batches up to `through`.
+    /// Returns two figures for the disk usage report: the live bytes of all the group's entries, and the bytes of its live items
+    /// in the batches up to `through`. The second figure is 0 if `through` is `None`.
     pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
         let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
         let old = self.live_items().filter(|(sequence, _)| is_old(*sequence));
@@ -197,6 +207,7 @@ impl Group {
         self.meta_at.replace(self.meta_bytes(), sequence, table);
     }
 
+    /// Removes the entries up to and including `index`.
     fn compact_to(
         &mut self,
         index: LogIndex,
@@ -222,6 +233,7 @@ impl Group {
         }
     }
 
+    /// Accounts for a span that has been removed from the list, and is now dead.
     fn release(&mut self, span: &Span, superseded_by: u64, table: &mut SegmentTable) {
         self.newest_dead_batch = self.newest_dead_batch.max(span.at.sequence);
         self.entry_bytes -= span_bytes(span);
@@ -270,10 +282,10 @@ fn span_bytes(span: &Span) -> u64 {
     ITEM_BYTES + u64::from(span.at.bytes)
 }
 
-/// The index of all groups.
+/// The index of all groups. It does not own the [`SegmentTable`], which holds each segment's count of live bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    /// Groups are boxed, so that an unused slot costs two words. The map is never iterated.
+    /// Groups are boxed, so that an unused bucket costs only two words. The map has no order, so iteration uses `ids` instead.
     groups: FxHashMap<GroupId, Box<Group>>,
     /// The keys of `groups`, in order.
     ids: BTreeSet<GroupId>,
@@ -287,10 +299,12 @@ impl Index {
     }
 
     /// Prefetches into the CPU cache what the writes after `writes[nth]` will need: their groups, newest spans and blocks.
+    /// The caller calls this once for each write, in order.
     pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
         /// The number of groups that are looked up in a row, so that their cache misses overlap.
         const LOOKAHEAD_GROUPS: usize = 8;
         let at = |distance: usize| self.group(writes.get(nth + distance)?.group);
+        // Once in each run of `LOOKAHEAD_GROUPS` writes, the groups of the following run are prefetched.
         if nth.is_multiple_of(LOOKAHEAD_GROUPS) {
             (LOOKAHEAD_GROUPS..2 * LOOKAHEAD_GROUPS)
                 .filter_map(at)
@@ -341,6 +355,7 @@ impl Index {
                 group.truncate_from(stored.first, sequence, table);
                 group.insert(span(*stored, sequence, offset), sequence, table);
             }
+            // An old block that was copied forward. Unlike an append, it keeps the later entries.
             Item::Moved(stored) => {
                 group.insert(span(*stored, sequence, offset), sequence, table);
             }
@@ -358,6 +373,7 @@ impl Index {
                 group.compacted_at.replace(ITEM_BYTES, sequence, table);
             }
         }
+        // More compacted entries are now dead. The engine is notified once their batches have been freed.
         if group.last_dead_entry > previous_last_dead_entry && group.newest_dead_batch > 0 {
             self.reclaiming
                 .add(id, group.last_dead_entry, group.newest_dead_batch, sequence);
@@ -394,6 +410,7 @@ fn span(stored: BlockItem, sequence: u64, offset: u32) -> Span {
 }
 
 fn stored_group(id: GroupId, group: &Group) -> StoredGroup {
+    // The runs of entries with the same term, each as (first index, last index, term).
     let mut terms: Vec<(LogIndex, LogIndex, Term)> = Vec::new();
     for span in &group.spans {
         match terms.last_mut() {

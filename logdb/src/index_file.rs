@@ -1,26 +1,29 @@
 //! A segment's index file, which recovery reads instead of scanning the segment.
 //!
-//! A segment is a log file that consists of *batches*. A batch holds blocks of entries (its *bodies*), and small *items* that
-//! describe each change to a group. The index file has the items, but not the bodies.
+//! The log is a sequence of files called *segments*, and is appended to the last one, the *active* segment. A segment consists of
+//! numbered *batches*. A batch holds blocks of Raft entries (its *bodies*), and small *items* that each describe one change to a
+//! group. The index file has the items, but not the bodies.
 //!
 //! ```text
-//! 0…05.idx: | magic | crc | segment | first sequence | end | oldest | file bytes | batches | closed |
-//! | item count | bodies bytes | items bytes | items |  for each batch
+//! file  = head | batch …                                                    all numbers little endian
+//! head  = | u32 magic | u32 crc | u64 segment id | u64 number of the first batch | u64 end offset of the last batch |
+//!         | u64 oldest needed segment | u64 length of the segment file | u32 batch count | u32 1 after a clean shutdown, else 0 |
+//! batch = | u32 item count | u32 length of the bodies | u32 length of the items | items |
 //! ```
-//! The background thread writes the index file when a segment is full and durable. A clean shutdown writes one for the active
+//! A background thread writes the index file when a segment is full and durable. A clean shutdown writes one for the active
 //! segment, which also records that the log ends there. A start scans only the segments without an index file: the active one
 //! after a crash, and none after a clean shutdown.
 //!
 //! Invariants:
 //! - **An index file is only an optimization.** A missing, torn or corrupt one costs only a scan of its segment. It describes
 //!   only durable batches.
-//! - **The active segment has no index file while it is written.** Otherwise: 1. a clean shutdown writes one; 2. the next process
-//!   appends and crashes; 3. the next recovery ends the log where the stale index file ends.
+//! - **The active segment has no index file while it is written.** If the file from a clean shutdown stayed, and the next process
+//!   appended and crashed, recovery would end the log where that stale file ends.
 //! - The checksum is seeded with the segment's `Generation`: the log's random id and the segment's id. An index file of another
 //!   log or segment is therefore never accepted.
 //!
 //! Recovery from an index file does not verify the blocks. Each block is verified when it is read, against the checksum in its
-//! item (`index::Position`). After a crash, a background thread verifies the blocks too (`scrub`).
+//! item. After a crash, a background thread also verifies the blocks (see the module `scrub`).
 //!
 //! A checkpoint of the whole in-memory index would also shorten a start, but the index would have to be copied under the lock
 //! that appends need. The log therefore has an index file for each segment instead.
@@ -38,12 +41,15 @@ use crate::format::{self, Batch, Fields, Generation, Header};
 use crate::segment::SegmentId;
 
 const MAGIC: u32 = 0x314c_544f;
+/// The length of `head` in the layout above.
 const HEAD_BYTES: usize = 56;
 
 /// The contents of an index file, which describe a segment's batches from its first one on.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IndexFile {
+    /// The sequence number of the first batch.
     first_sequence: u64,
+    /// The number of batches.
     batches: u32,
     /// The offset at which the last batch ends.
     end: u64,
@@ -58,7 +64,8 @@ pub(crate) struct IndexFile {
 pub(crate) enum Ending {
     /// The segment is full, and the log continues in the next one.
     Sealed,
-    /// The log was shut down cleanly, and ends in this segment. The last batch's header records that the one before was durable.
+    /// The log was shut down cleanly, and ends in this segment. It ends with an empty batch, whose header proves that the batch
+    /// before it was durable.
     Closed,
 }
 
@@ -138,6 +145,7 @@ impl IndexFile {
         out
     }
 
+    /// Returns `None` if the bytes are corrupt, or belong to another log or segment.
     fn decode(bytes: &[u8], generation: Generation) -> Option<Stored> {
         let mut fields = Fields(bytes);
         if fields.u32()? != MAGIC || fields.u32()? != generation.sum(bytes.get(8..)?) {
@@ -163,6 +171,7 @@ impl IndexFile {
         let mut batches = Vec::new(); // not preallocated, because the count is untrusted
         let mut end = 0;
         for sequence in (index_file.first_sequence..).take(index_file.batches as usize) {
+            // The file stores only part of each batch's header. The other fields are reconstructed.
             let header = Header {
                 sequence,
                 synced_through: sequence.checked_sub(1)?,
@@ -190,7 +199,7 @@ impl IndexFile {
         })
     }
 
-    /// Writes and syncs the index file. The directory is not synced.
+    /// Writes and syncs the index file. The directory is not synced, because losing the file costs only a scan.
     pub(crate) fn store(
         &self,
         disk: &dyn Disk,

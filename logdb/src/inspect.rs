@@ -1,7 +1,8 @@
-//! Read-only inspection and verification of a stopped node's log. Both fail while a node holds the directory's lock.
+//! Read-only inspection and verification of a stopped node's log. Both fail while a running node has locked the log.
 //!
 //! The log consists of *segment* files, which hold numbered *batches*. A batch holds *items*, each of which is one change of a
-//! group, such as an append or a new hard state. An item is *live* until a later one supersedes it.
+//! group, such as appended entries or a new hard state (term, vote and commit index). An item is *live* until a later one
+//! supersedes it. Each batch starts at a page boundary, and is padded with zeros to whole pages.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -28,7 +29,7 @@ pub struct Report {
     pub cluster_id: u64,
     /// The id of the log's node.
     pub node: u32,
-    /// The directory's incarnation, which is its random id.
+    /// The random id of the log's directory.
     pub incarnation: u64,
     /// The sequence number of the last batch, or 0 if there is none.
     pub last_sequence: u64,
@@ -91,7 +92,7 @@ pub struct GroupReport {
     pub live_bytes: u64,
     /// The oldest segment that it needs.
     pub oldest_segment: Option<SegmentId>,
-    /// First index, last index and term of each run of entries.
+    /// The first index, last index and term of each run of entries that have the same term.
     pub terms: Vec<(u64, u64, u64)>,
 }
 
@@ -102,15 +103,17 @@ pub struct VerifyReport {
     pub segments: usize,
     /// The number of valid batches.
     pub batches: u64,
-    /// The number of entry blocks in valid batches.
+    /// The number of blocks (encoded runs of entries) in valid batches.
     pub blocks: u64,
     /// The total size of the valid batches.
     pub bytes: u64,
-    /// The bytes of the segments that hold no batch, because they are unused or left from an earlier use of the file.
+    /// The total size of the pages outside valid batches that start no batch. They are unused, for example, or left from an earlier
+    /// use of the file.
     pub unused_bytes: u64,
     /// Corruption in data that was durable. Either the log does not open, or the affected entries cannot be read.
     pub problems: Vec<Problem>,
-    /// Corruption in regions that an earlier repair of the log has abandoned. No live data depends on these bytes.
+    /// Corruption that an earlier repair of the log has already dealt with, by giving up the data there. No live data depends on
+    /// these bytes.
     pub given_up: Vec<Problem>,
     /// A batch that was being written when the node crashed. This is normal, and the next start discards it.
     pub torn_tail: Option<Problem>,
@@ -132,7 +135,7 @@ pub struct Problem {
 /// Lists segments and groups.
 ///
 /// # Errors
-/// [`Error::Locked`] while a node runs. [`Error::Corrupt`] and the other errors that would prevent a node's start.
+/// [`Error::Locked`] while a node runs. Also any error that would prevent a node's start, such as [`Error::Corrupt`].
 pub fn inspect(dir: &Path) -> Result<Report, Error> {
     let (_lock, identity, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
@@ -179,7 +182,8 @@ fn segment_report(segment: &Segment) -> SegmentReport {
     }
 }
 
-/// Returns a group's live bytes in each segment, keyed by the segment's position in `last_sequences`.
+/// Returns a group's live bytes in each segment, keyed by the segment's position in `last_sequences`. That list has the sequence
+/// number of each segment's last batch, in ascending order.
 fn live_bytes_by_segment(group: &Group, last_sequences: &[u64]) -> BTreeMap<usize, u64> {
     let mut by_segment = BTreeMap::new();
     for (sequence, bytes) in group.live_items() {
@@ -189,7 +193,7 @@ fn live_bytes_by_segment(group: &Group, last_sequences: &[u64]) -> BTreeMap<usiz
     by_segment
 }
 
-/// Counts a group with `bytes` of live items in the segment, and updates the segment's largest group.
+/// Counts a group with `bytes` of live items in the segment, and makes it `pinned_by` if it has the most so far.
 fn count_live_group(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
     segment.groups += 1;
     if segment
@@ -201,6 +205,7 @@ fn count_live_group(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
     }
 }
 
+/// Returns a group's summary, except for `live_bytes` and `oldest_segment`, which the caller fills in.
 fn group_report(stored: &StoredGroup) -> GroupReport {
     let terms = stored.terms.iter().map(|(f, l, t)| (f.0, l.0, t.0));
     GroupReport {
@@ -238,11 +243,12 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
         }
     }
     let mut report = check.finish();
-    // A repair of the log records the corrupt regions that it abandons. Problems in those regions are listed separately.
+    // A repair of the log records the corrupt regions that it gives up. Problems in those regions are listed separately.
     let repairs = Repairs::load(&disk, incarnation)?;
     let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
     report.given_up = report.problems.extract_if(.., is_repaired).collect();
-    // Only a scan of the whole log finds missing files, and gaps in a group's entries.
+    // The checks above look at single batches. Only the scan that a node runs at its start also finds missing files, and gaps in
+    // a group's entries.
     if report.problems.is_empty() {
         match scanner.scan() {
             Ok(_) => {}
@@ -259,7 +265,7 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     Ok(report)
 }
 
-/// Returns a read-only scanner that reads the segments themselves, and ignores their index files.
+/// Returns a read-only scanner that reads the segments themselves, instead of the index files that summarize them.
 pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
     Scanner {
         disk,
@@ -273,7 +279,8 @@ pub(crate) fn scanner(disk: &FsDisk, incarnation: u64) -> Scanner<'_> {
 #[derive(Default)]
 struct Verifier {
     report: VerifyReport,
-    /// The newest batch that any header reports as synced. All batches up to it were durable, so damage there is corruption.
+    /// Each batch's header records the newest batch that was durable when it was written. This is the highest such sequence number
+    /// so far. Damage up to that batch is corruption, and cannot be an interrupted write.
     durable_through: u64,
     /// The sequence number of the last valid batch.
     last_sequence: Option<u64>,
@@ -283,6 +290,7 @@ struct Verifier {
 }
 
 impl Verifier {
+    /// Checks all pages of one segment.
     fn segment(&mut self, reader: &SegmentReader) {
         self.report.segments += 1;
         let mut offset = 0;
@@ -291,7 +299,8 @@ impl Verifier {
         }
     }
 
-    /// Reports a truncated file as one problem, because its lost batches cannot be distinguished from unused space.
+    /// Reports a file of the wrong length as one problem, because lost batches cannot be distinguished from unused space. `offset`
+    /// is the file's actual length.
     fn wrong_length(&mut self, segment: SegmentId, offset: u64, error: &Error) {
         self.report.segments += 1;
         self.report.problems.push(Problem {
@@ -324,6 +333,7 @@ impl Verifier {
                 return PAGE_BYTES;
             }
         };
+        // A gap in the sequence numbers is reported only if no invalid batch has been found that could explain it.
         if self
             .last_sequence
             .is_some_and(|last| last + 1 < header.sequence)
@@ -349,6 +359,7 @@ impl Verifier {
         header.padded_bytes()
     }
 
+    /// Classifies each suspect as corruption or as the torn tail, and returns the report.
     fn finish(mut self) -> VerifyReport {
         for (sequence, problem) in self.suspects {
             if sequence <= self.durable_through {

@@ -1,11 +1,12 @@
-//! Read-only memory maps of full segments. This is the only module with `unsafe` code.
+//! Read-only memory maps of the log's *segments* (its files). Only a full segment is mapped, because it receives no more writes.
+//! This is the crate's only module with `unsafe` code.
 //!
 //! A read through a map returns bytes from the page cache, without a system call or a copy. The log never writes through a map,
-//! because a full disk would kill the process (SIGBUS), and write errors would go unreported.
+//! because a write to a full disk would then kill the process (SIGBUS), and write errors would go unreported.
 //!
 //! Touching a page that the device cannot read raises SIGBUS too. A map is therefore divided into chunks, and each chunk is
-//! loaded with `MADV_POPULATE_READ` before its first access. That call reports an unreadable page as an error. Kernels before
-//! Linux 5.14 lack it, and the log uses no maps there.
+//! loaded with `MADV_POPULATE_READ` before its first access. That call returns the error `EFAULT` for an unreadable page. Kernels
+//! before Linux 5.14 lack the call, and the log uses no maps there.
 //!
 //! SIGBUS remains possible if a page is evicted and cannot be read again, or if another process truncates the file. The signal
 //! handler in [`fault`] then prints the segment's name, and aborts the process.
@@ -31,10 +32,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub struct Map(Arc<Inner>);
 
 struct Inner {
-    /// Lets the SIGBUS handler find the file for an address. It is dropped before `memory`, whose addresses may then be reused.
+    /// Lets the SIGBUS handler find the file for an address. It is declared first so that it is dropped before `memory`, because
+    /// another map may reuse the addresses afterwards.
     _registration: fault::Registration,
     memory: Mmap,
-    /// The directory's lock, which keeps other processes from writing to the file.
+    /// Holds the lock on the log's directory, which keeps other processes from writing to the file.
     guard: Option<Arc<dyn Send + Sync>>,
     /// One bit for each chunk, set once the kernel has loaded it.
     loaded_chunks: Vec<AtomicU64>,
@@ -53,7 +55,7 @@ impl AsRef<[u8]> for Part {
 }
 
 impl Map {
-    /// Maps a file, which must not be written while the map exists. Returns `None` if the kernel cannot make mapped reads safe.
+    /// Maps a file, which must not be written while the map exists. Returns `None` if the kernel lacks `MADV_POPULATE_READ`.
     ///
     /// # Errors
     /// The operating system cannot map the file.
@@ -61,10 +63,11 @@ impl Map {
         if !can_populate() {
             return Ok(None);
         }
-        // SAFETY: the bytes must not change while they are borrowed. The caller maps only full segments, which the log does not
-        // write again. A file is reused only if its map has no readers (`Map::is_held`). Otherwise it is unlinked,
-        // which keeps the mapped bytes. It is never truncated. The map holds the directory's lock (`Map::guarded`),
-        // so no other process opens the log while mapped bytes are in use.
+        // SAFETY: the bytes must not change while they are borrowed.
+        // - The caller maps only full segments, which the log does not write again.
+        // - The log reuses the file for a new segment only if the map has no readers (`Map::is_held`). Otherwise it unlinks the
+        //   file, which keeps the mapped bytes. It never truncates the file.
+        // - The map holds the directory's lock (`Map::guarded`), so no other process opens the log while mapped bytes are in use.
         let memory = unsafe { Mmap::map(file)? };
         let chunks = memory.len().div_ceil(CHUNK_BYTES);
         let words = chunks.div_ceil(64);
@@ -91,8 +94,10 @@ impl Map {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Returns bytes of the file without copying them. They keep the map alive. Returns `None` if the kernel cannot map them at
-    /// the moment, in which case the caller reads them from the file.
+    /// Returns the part of the file that starts at `offset` and has the length `bytes`, without copying it. The result keeps the
+    /// map alive.
+    ///
+    /// Returns `None` if the kernel cannot load the pages at the moment. The caller must then read from the file instead.
     ///
     /// # Errors
     /// The device cannot read the bytes, or the range exceeds the file.
@@ -132,7 +137,7 @@ impl Map {
                 word.fetch_or(bit, Ordering::Relaxed);
                 continue;
             }
-            // Part of the chunk is unreadable, but the requested range may still be readable.
+            // Part of the chunk may be unreadable. Load only the requested part, and do not mark the chunk as loaded.
             let wanted = range.start.max(start)..range.end.min(start + bytes);
             memory.advise_range(Advice::PopulateRead, wanted.start, wanted.len())?;
         }

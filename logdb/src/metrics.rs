@@ -13,13 +13,13 @@ pub struct Metrics {
     pub syncs: Counter,
     /// The duration of each sync, in seconds.
     pub sync_seconds: Histogram,
-    /// Bytes written to segments, padding included.
+    /// The bytes written to the log's segment files, including the padding of each batch to whole pages.
     pub written_bytes: Counter,
-    /// Batches written.
+    /// The number of batches written.
     pub batches: Counter,
     /// The number of appends that each sync has made durable.
     pub appends_per_sync: Histogram,
-    /// Bytes of each batch, padding included.
+    /// The size of each batch in bytes, including its padding.
     pub batch_bytes: Histogram,
     /// The number of corrupt batches found by the background check that runs after a crash.
     pub damaged_batches: Counter,
@@ -60,6 +60,7 @@ impl Metrics {
         );
     }
 
+    /// Records a written batch of `bytes` bytes that holds `appends` appends. `sync` is the duration of its sync.
     pub(crate) fn on_batch(&self, bytes: u64, appends: u32, sync: Duration) {
         self.syncs.inc();
         self.batches.inc();

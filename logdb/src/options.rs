@@ -1,4 +1,6 @@
-//! The log's options, with their defaults and limits.
+//! The options of the write-ahead log, with their defaults and limits.
+//!
+//! All Raft groups of a node share this log. It is stored as a sequence of files, called *segments*.
 
 use std::path::PathBuf;
 
@@ -33,29 +35,28 @@ pub struct Identity {
 pub struct Options {
     /// The log's own directory, created if it is missing.
     pub dir: PathBuf,
-    /// The identity that the directory must have. A new directory gets it.
+    /// The expected owner of the log. A new directory records it, and an existing one must match it.
     pub identity: Identity,
     /// The size of a segment file; default 32 MiB. It must be a multiple of 4 KiB from 64 KiB to 1 GiB. On a volume below 1 GiB,
     /// it is capped at 1/32 of the volume's size.
     pub segment_bytes: u64,
-    /// The maximum number of spares, which are unused segment files that are kept for reuse; default 8. The file that is prepared
-    /// as the next segment does not count. Further freed segments are deleted.
+    /// The maximum number of *spares*; default 8, at most 64. A spare is an unused segment file that is kept for reuse. At this limit,
+    /// a freed segment is deleted instead. The log also keeps one file ready as its next segment, which does not count as a spare.
     pub max_spares: u32,
     /// The number of spares that are allocated in advance, so that a growing log does not wait for new files; at most
     /// `max_spares`; default 0.
     pub preallocated: u32,
-    /// The size in bytes at which a new batch starts; default 4 MiB. A batch combines the writes of many groups into one disk
-    /// write. A larger write of one group is not split, because it must be atomic.
+    /// The size limit of a *batch* in bytes; default 4 MiB, from 4 KiB to 1 GiB. A batch combines the writes of many groups into one
+    /// disk write. One group's write must be atomic, so it is not split even if it exceeds the limit.
     pub batch_bytes: u64,
-    /// Bytes of the newest batches that stay in memory; default 4 MiB. Batches that are not yet
-    /// durable are always in memory.
+    /// The size in bytes of the cache of the newest batches; default 4 MiB. Batches that are not yet durable are always in memory.
     pub cache_bytes: u64,
-    /// The free bytes of the file system below which [`has_room`](multiraft_engine::traits::Log::has_room) is false, so that new
-    /// entries are refused; default 256 MiB. It shrinks in proportion on a volume below 1 GiB.
+    /// If the file system has fewer free bytes than this, [`has_room`](multiraft_engine::traits::Log::has_room) is false, and new
+    /// entries are refused; default 256 MiB. On a volume below 1 GiB, the threshold shrinks in proportion to the volume's size.
     pub min_free_bytes: u64,
-    /// How batches are written; default [`Writes::Direct`].
+    /// Whether batches are written with direct I/O or through the page cache; default [`Writes::Direct`].
     pub writes: Writes,
-    /// How blocks of entries are stored; default [`Compression::None`]. May be changed at each start.
+    /// The compression of entries; default [`Compression::None`]. May be changed at each start.
     pub compression: Compression,
 }
 
@@ -79,6 +80,7 @@ impl Options {
     /// Reduces the segment size on a small volume. The result is rounded down to a power of two, so that it usually stays the same
     /// when the volume's size varies a little.
     pub(crate) fn fit_to(&mut self, volume: Volume) {
+        // On a small volume, `limit` caps the setting at the default size, scaled down in proportion to the volume.
         let max_bytes = volume.limit(self.segment_bytes, DEFAULT_SEGMENT_BYTES);
         if max_bytes < self.segment_bytes {
             self.segment_bytes = 1 << max_bytes.max(MIN_SEGMENT_BYTES).ilog2();

@@ -1,10 +1,11 @@
-//! Tracks compacted entries until their disk space is reclaimed, so that the log can report that to its observer (the engine).
+//! Tracks compacted entries until their disk space is reclaimed, so that the log can then notify the Raft engine.
 //!
-//! The log is a sequence of numbered batches in segment files, and only the oldest segment is ever freed. A compaction is reported
-//! when both of these conditions hold:
+//! All groups share one log, which is a sequence of numbered batches in segment files. Only the oldest segment is ever freed, so
+//! compacting a group's entries does not free their space at once. A compaction is reported when both of these conditions hold:
 //!
 //! - The newest batch that holds any of its entries has been freed.
-//! - The batch that records the compaction is durable. This can happen later, if the entries were truncated long ago.
+//! - The batch that records the compaction is durable. This condition can be the later one, if a truncation made the entries
+//!   obsolete long before the compaction.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,13 +29,14 @@ struct PendingCompaction {
 #[derive(Debug, Default)]
 pub(crate) struct Reclaiming {
     groups: BTreeMap<GroupId, VecDeque<PendingCompaction>>,
-    /// Whether a compaction's space is free, and its report waits only for durability. The caller must then check again later.
+    /// Whether some compaction's space is free, but the batch that records it is not durable yet. The caller must then call
+    /// [`Self::take_before`] again later.
     pub(crate) awaits_durability: bool,
 }
 
 impl Reclaiming {
     /// Records a compaction of a group's entries up to `last`. `batch` is the newest batch that holds any of them, and
-    /// `superseded_by` is the batch that records the compaction. None of these values decreases from call to call.
+    /// `superseded_by` is the batch that records the compaction. For one group, none of these values decreases from call to call.
     pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, superseded_by: u64) {
         let waiting = self.groups.entry(group).or_default();
         let is_full = waiting.len() == MAX_WAITING;
@@ -43,13 +45,15 @@ impl Reclaiming {
             superseded_by,
             last,
         };
+        // The new compaction covers all earlier ones, so it can replace the newest. It does so if both wait for the same batch, or if
+        // the queue is full.
         match waiting.back_mut().filter(|w| is_full || w.batch == batch) {
             Some(newest) => *newest = new,
             None => waiting.push_back(new),
         }
     }
 
-    /// Drops the group's pending notifications.
+    /// Drops the group's pending compactions without reporting them.
     pub(crate) fn forget(&mut self, group: GroupId) {
         self.groups.remove(&group);
     }

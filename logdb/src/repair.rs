@@ -1,18 +1,20 @@
 //! Repairs the log of a stopped node, so that the node can start with its intact groups.
 //!
-//! The operator names the groups that may have lost data, and the repair *quarantines* them. It discards their entries, and each
-//! of these replicas must get its data back from the other members.
+//! The log holds the entries of all groups in a sequence of *segment* files. [`plan_repair`] lists the *affected* groups, which may
+//! have lost data. The operator confirms that list by passing it to [`repair`], which *quarantines* those groups: it discards their
+//! entries, and each of these replicas must get its data back from the other members.
 //!
 //! A repair has three steps:
 //!
 //! 1. It finds the corrupt regions of all segments, the *holes*.
 //! 2. It scans the log without the holes, and finds the groups that it cannot prove intact.
-//! 3. It syncs a copy of each corrupt segment. One atomic rename then records the holes and the groups in the file `REPAIR`.
+//! 3. It saves a durable copy of each corrupt segment. It then records the holes and the quarantined groups in the file `REPAIR`,
+//!    with one atomic rename. Later scans of the log read that file, and skip the holes.
 //!
-//! The log consists of batches. A batch has a header, blocks of entries, and *items* that say which group each change belongs to.
+//! A segment consists of numbered batches. A batch has a header, blocks of entries, and *items* that describe each group's changes.
 //! The affected groups depend on the part that is corrupt:
 //!
-//! - A corrupt block affects only the group that still needs it.
+//! - A corrupt block affects only its own group, and only if that group still needs the block.
 //! - A corrupt header or item list could hide a change of any group, because even a group id may be wrong. A group is then intact
 //!   only if all its current data is newer than that batch, and a later append shows where its log ends.
 //! - A group is also affected if its entries have a gap, or if its *description* (the engine's metadata) is missing.
@@ -45,9 +47,9 @@ pub struct RepairPlan {
     /// The corrupt regions in log order, or none if the log needs no repair. Their group ids are read from bytes that
     /// may themselves be corrupt.
     pub problems: Vec<Problem>,
-    /// The affected ("hurt") groups, which may have lost data. All of them have to be quarantined.
+    /// The ids of the affected groups, which may have lost data. All of them have to be quarantined.
     pub hurt: Vec<u32>,
-    /// The intact groups.
+    /// The ids of the intact groups.
     pub whole: Vec<u32>,
     /// Whether the lost batches may have held all records of some group, which then appears in neither list.
     pub may_hide_groups: bool,
@@ -55,7 +57,7 @@ pub struct RepairPlan {
     pub segments: Vec<SegmentId>,
 }
 
-/// Returns the description (the engine's metadata) of a quarantined group, given its last readable description, if any.
+/// A callback that returns the new description of a quarantined group, given the group's last readable description, if any.
 pub type Describe<'a> = &'a dyn Fn(GroupId, Option<&[u8]>) -> Bytes;
 
 /// Finds the corruption in a stopped node's log, without changing anything.
@@ -103,6 +105,7 @@ pub(crate) struct Survey<'a> {
     holes: Vec<DamagedRegion>,
     affected: BTreeSet<GroupId>,
     intact: BTreeSet<GroupId>,
+    /// The location of each group's state and entries, as far as they are readable.
     index: Index,
     /// The sequence number of the last batch, and its segment.
     end: (u64, SegmentId),
@@ -111,6 +114,7 @@ pub(crate) struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
+    /// Analyses the log on `disk`. `incarnation` is the log's random id.
     pub(crate) fn new(disk: &'a dyn Disk, incarnation: u64, access: Access) -> Result<Self, Error> {
         let scanner = Scanner {
             disk,
@@ -119,6 +123,7 @@ impl<'a> Survey<'a> {
             index_files: IndexFileUse::Ignored,
         };
         let earlier_repairs = Repairs::load(disk, incarnation)?;
+        // The walk reads all segments, and finds the holes that no earlier repair has recorded.
         let walk = Walk::new(&scanner, &earlier_repairs)?.run()?;
         // The scan runs as if the new holes were already recorded, with a provisional repair that is never stored.
         let mut all = earlier_repairs.clone();
@@ -167,6 +172,7 @@ impl<'a> Survey<'a> {
                 Loss::Blocks { .. } => None,
             });
         let last_lost_batch = lost.max();
+        // The corrupt blocks, each as its batch's sequence number and its offset in that batch.
         let mut blocks = BTreeSet::new();
         for DamagedRegion { hole, .. } in &self.holes {
             if let Loss::Blocks { offsets } = &hole.loss {
@@ -192,7 +198,8 @@ impl<'a> Survey<'a> {
             };
             set.insert(id);
         }
-        // A group that only a corrupt item list mentions is affected too, unless a later batch has removed it.
+        // A group that only a corrupt item list mentions is affected too, unless a later batch has removed it. A region
+        // without corrupt blocks is one whose header or item list is corrupt.
         let named = self
             .holes
             .iter()
@@ -237,7 +244,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Checks that `groups` are exactly the groups that must be quarantined.
+    /// Checks that `groups` has all affected groups and no others. Two exceptions allow further groups: the log has no holes, or
+    /// the group is unknown and may have been in a lost batch.
     pub(crate) fn check(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
         let missing: Vec<_> = self.affected.difference(groups).copied().collect();
         if !missing.is_empty() {
@@ -280,6 +288,7 @@ impl<'a> Survey<'a> {
                 .collect(),
             groups: groups.iter().map(quarantine).collect(),
         });
+        // Before anything is written, a trial scan checks that the repaired log has no gaps.
         let repaired = self.scanner.scan_with(all.clone())?;
         let gap = repaired.index.check_gapless();
         gap.map_err(|(group, index)| Error::Gap { group, index })?;

@@ -2,15 +2,16 @@
 //!
 //! The log is a sequence of numbered batches, which are stored in segment files. If some are corrupt, an operator runs a *repair*
 //! on the stopped node. A repair records two things in this file, as JSON with a checksum:
-//! - The *holes*: the corrupt regions, which recovery skips from then on.
+//! - The *holes*: the corrupt regions. Recovery, which reads the log at each start, skips them from then on.
 //! - The *quarantined* groups, which may have lost data in a hole. Their entries are discarded. Each keeps only its hard state and
 //!   its description (the replica's metadata), and must get its data from its peers.
 //!
 //! Rules:
-//! - One rename puts the whole file into effect. If the holes took effect alone, the log would open and silently lack data.
+//! - One rename puts the whole file into effect. If the holes took effect without the quarantines, the log would open and silently
+//!   lack data.
 //! - A hole is skipped for ever, even if its bytes become valid again, because later decisions were made without them.
-//! - Recovery treats a quarantine as part of the batch that was last at the time of the repair. That batch's segment is freed only
-//!   when newer batches have superseded the quarantine's records. The repair is then obsolete.
+//! - Recovery turns each quarantine into log records, and applies them as part of the batch that was last at the time of the repair.
+//!   That batch's segment is freed only when newer batches have superseded those records. The repair is then obsolete.
 //! - A repair changes no segment, and deletes no file of the log.
 
 use bytes::Bytes;
@@ -54,7 +55,7 @@ pub(crate) enum Loss {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuarantinedGroup {
     pub(crate) group: u32,
-    /// The replica's new metadata, which is opaque to the log.
+    /// The replica's description after the repair, which is opaque to the log.
     description: Vec<u8>,
     /// The newest term that was still readable.
     term: u64,
@@ -72,7 +73,8 @@ impl QuarantinedGroup {
         }
     }
 
-    /// Returns the log records (items) that replace all of the group's earlier ones.
+    /// Returns the log records (items) of the quarantine. They remove the group, and create it again with only its description and its
+    /// hard state.
     pub(crate) fn items(&self) -> [Item; 3] {
         let hard_state = HardState {
             term: Term(self.term),
@@ -94,7 +96,7 @@ pub(crate) struct Repair {
     pub(crate) through: u64,
     /// The segment that holds batch `through`.
     pub(crate) segment: u64,
-    /// The oldest needed segment at the time of the repair.
+    /// The oldest segment that the log still needed at the time of the repair.
     pub(crate) oldest: u64,
     pub(crate) holes: Vec<Hole>,
     pub(crate) groups: Vec<QuarantinedGroup>,
@@ -106,6 +108,7 @@ pub(crate) struct Repairs {
     pub(crate) list: Vec<Repair>,
 }
 
+/// The JSON contents of the file.
 #[derive(Serialize, Deserialize)]
 struct RepairFile {
     /// The checksum of the serialized repairs. It also covers the log's incarnation (its random id), so another log rejects it.
@@ -164,7 +167,8 @@ impl Repairs {
         write().map_err(Error::io(failed))
     }
 
-    /// Deletes the file if all its repairs are obsolete. `oldest` is the oldest needed segment, according to a durable header.
+    /// Deletes the file if all its repairs are obsolete. `oldest` is the oldest segment that the log still needs, as recorded in the
+    /// header of a durable batch.
     pub(crate) fn delete_if_obsolete(
         &self,
         disk: &dyn Disk,
@@ -186,7 +190,8 @@ impl Repairs {
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Returns whether this offset is within a hole, or directly after one. An inspection reports damage there as already repaired.
+    /// Returns whether this offset is within a hole, or directly after one. A check of the log for corruption reports damage at such
+    /// an offset as already repaired.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {
@@ -198,7 +203,7 @@ impl Repairs {
         })
     }
 
-    /// Returns the last batch at the time of the latest repair. All batches up to it were durable.
+    /// Returns the sequence number of the last batch at the time of the latest repair, or 0. All batches up to it were durable.
     pub(crate) fn through(&self) -> u64 {
         self.list.last().map_or(0, |repair| repair.through)
     }

@@ -1,8 +1,13 @@
-//! The background check after a crash, which verifies the segments that recovery did not read, while the log is in use.
+//! A background check of the log's checksums, which runs after a crash while the log is already in use.
 //!
-//! The check only counts corruption, and logs its segment, offset and groups. A read of a corrupt block fails anyway, and affects
-//! only its group. To fix the log, an operator stops the node and runs `multiraft log repair`. The affected groups then get their
-//! data back from their peers.
+//! The log is a sequence of *segment* files. A segment holds page-aligned *batches*, each with a header and blocks of entries.
+//! Recovery does not read every segment, so this check verifies the ones that it skipped.
+//!
+//! The check repairs nothing. It counts each corruption in a metric, and reports its segment, offset and groups in an error message.
+//! The node can keep running, because a read of a corrupt block fails by itself, and affects only that block's group.
+//!
+//! To fix the log, an operator stops the node and runs `multiraft log repair`. The affected groups then get their data back
+//! from their peers.
 
 use std::io;
 use std::time::Duration;
@@ -21,6 +26,7 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Verifies these segments. Returns when all are checked, or the log is closed.
 pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
     for id in segments {
+        // Opens the segment's file, and retries during a shortage of file descriptors. `end` is the end of the segment's batches.
         let segment = loop {
             let state = shared.state.lock();
             let segment = state.table.segment(*id);
@@ -40,7 +46,8 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
                 continue;
             }
         };
-        // Batch checksums depend on the generation, so that old data in a reused file is not mistaken for a batch.
+        // The generation is the log's random id and the segment's id. Batch checksums depend on it, so that old data in a reused
+        // file is not mistaken for a batch.
         let generation = Generation {
             incarnation: shared.incarnation,
             segment: *id,
@@ -57,7 +64,8 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             }
             let (next, result) = check.batch(offset);
             if let Err(damage) = result {
-                // The pages after a corrupt header are reported once, and not one by one.
+                // After a corrupt header, the start of the next batch is unknown, and each following page is tried. Such a run of
+                // pages without a header is reported only once.
                 let is_reported = is_boundary_lost && damage.is_boundary_lost;
                 is_boundary_lost = damage.is_boundary_lost;
                 if !is_reported {

@@ -1,7 +1,12 @@
 //! An in-memory disk with fault injection, for tests and simulation.
 //!
-//! A power failure tears unsynced writes by sector, undoes a suffix of the unsynced directory changes, and may shorten a growing
-//! file. Syncs can fail, and the disk can fill up. A crash of the process alone loses nothing that was written.
+//! The disk holds one directory. [`SimDisk::crash`] simulates a power failure, which can have these effects:
+//!
+//! - Each sector that was written but not synced may be lost, or become garbage.
+//! - The newest unsynced changes of the directory (creations, renames and deletions) may be undone.
+//! - A file that has grown since its last sync may lose some of that growth.
+//!
+//! Syncs can also fail, and the disk can fill up. A crash of the process alone loses nothing that was written.
 #![allow(
     clippy::missing_panics_doc,
     clippy::unwrap_used,
@@ -37,7 +42,7 @@ struct Inode {
     unreadable: Option<Range<usize>>,
 }
 
-/// Whether a file's length changes.
+/// Whether a file has a fixed length, or grows by writes at its end.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum Growth {
     #[default]
@@ -45,7 +50,7 @@ enum Growth {
     Growing,
 }
 
-/// Like `Vec::resize` with zeros, which is slow in an unoptimized build because it writes them one by one.
+/// Truncates `bytes`, or extends it with zeros. `Vec::resize` is slow in an unoptimized build, because it writes them one by one.
 fn set_length(bytes: &mut Vec<u8>, length: usize) {
     bytes.truncate(length);
     bytes.append(&mut vec![0; length - bytes.len()]);
@@ -70,7 +75,9 @@ type Names = BTreeMap<String, Arc<Mutex<Inode>>>;
 
 #[derive(Default)]
 struct DiskState {
+    /// The directory's current contents.
     names: Names,
+    /// The directory's contents at its last sync.
     durable_names: Names,
     /// The directory's contents after each change since its last sync.
     unsynced_names: Vec<Names>,
@@ -81,6 +88,7 @@ struct DiskState {
     fail_from: Option<u64>,
     fail_next_sync: bool,
     fail_next_dir_sync: bool,
+    /// Whether durable writes use the page cache and a sync, or bypass the cache.
     writes: Writes,
 }
 
@@ -107,7 +115,7 @@ impl DiskState {
     fn names_after_crash(&mut self, seed: u64) -> Names {
         let mut steps = std::mem::take(&mut self.unsynced_names);
         steps.insert(0, self.durable_names.clone());
-        // A separate generator keeps the seed's other random choices independent of the number of changes.
+        // This choice has its own generator, so that the number of changes does not affect the other random choices of `crash`.
         let mut rng = SmallRng::seed_from_u64(!seed);
         steps.swap_remove(rng.random_range(0..steps.len()))
     }
@@ -145,7 +153,8 @@ impl SimDisk {
         self.0.lock().operations
     }
 
-    /// Makes the power fail after this many operations in total. It stays off until [`SimDisk::crash`].
+    /// Makes the power fail after this many operations in total. All later operations fail, until [`SimDisk::crash`] simulates the
+    /// restart.
     pub fn fail_from(&self, operation: u64) {
         self.0.lock().fail_from = Some(operation);
     }
@@ -222,8 +231,10 @@ impl SimDisk {
         inode.cached = bytes.to_vec();
     }
 
-    /// Simulates a power cycle. Either all unsynced sectors survive, or each one independently survives, is lost, or
-    /// becomes garbage.
+    /// Simulates a power failure and the restart after it. `seed` determines which unsynced changes survive.
+    ///
+    /// In half of the crashes, all unsynced sectors survive. In the others, each one independently survives, is lost, or becomes
+    /// garbage.
     pub fn crash(&self, seed: u64) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut disk = self.0.lock();
@@ -241,9 +252,10 @@ impl SimDisk {
         for inode in disk.names.values() {
             let mut inode = inode.lock();
             let (synced, written) = (inode.durable.len(), inode.cached.len());
+            // A file that has grown since its last sync gets a length between the synced and the written one.
             if synced < written {
                 let kept = match outcomes.end {
-                    1 => written, // all sectors survive
+                    1 => written, // `outcomes` is `0..1`, so all sectors survive
                     _ => rng.random_range(synced..=written),
                 };
                 inode.durable.resize(kept, 0);
@@ -266,6 +278,7 @@ impl SimDisk {
             } = &mut *inode;
             cached.clone_from(durable);
         }
+        // Files may have vanished, reappeared or shrunk, so adjust the free space.
         let free_bytes = disk.free_bytes.saturating_add(taken_before);
         disk.free_bytes = free_bytes.saturating_sub(disk.taken_bytes());
     }
@@ -417,6 +430,7 @@ impl DiskFile for SimFile {
             disk.free_bytes -= (length - inode.cached.len()) as u64;
             set_length(&mut inode.cached, length);
         }
+        // A write that reaches the start of the allocated but unwritten space moves that start to the write's end.
         if let Some(from) = inode.reserved_from.as_mut().filter(|from| start <= **from) {
             *from = (start + bytes.len()).max(*from);
         }
@@ -432,7 +446,7 @@ impl DiskFile for SimFile {
         disk.operation()?;
         let mut inode = self.inode.lock();
         if std::mem::take(&mut disk.fail_next_sync) {
-            inode.dirty.clear(); // the pages are lost, but marked clean (fsyncgate)
+            inode.dirty.clear(); // as on Linux, the pages are marked clean, so no later sync writes them
             return Err(io::Error::other("sync failed"));
         }
         let length = inode.cached.len();
@@ -443,7 +457,8 @@ impl DiskFile for SimFile {
         Ok(())
     }
 
-    /// In direct mode, this is a single operation that does not make earlier writes durable.
+    /// With [`Writes::Buffered`], this is a write and a sync. With [`Writes::Direct`], it is a single operation that does not make
+    /// earlier writes durable.
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let (writes, fails) = {
             let mut disk = self.disk.lock();

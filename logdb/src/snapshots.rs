@@ -1,5 +1,7 @@
 //! The store for the snapshot files of all groups of a node. A file is *listed* (visible to readers) once it is
-//! complete and durable.
+//! complete and durable. A local snapshot is written from a *view*, which is a group's state at one index.
+//!
+//! The diagram shows the four main operations, for a snapshot of group 7 at index 90:
 //!
 //! ```text
 //! save     view ─▶ chunks ─▶ 7-90-3.snap.tmp ─▶ sync ─▶ rename ─▶ sync the directory ─▶ listed
@@ -7,7 +9,6 @@
 //! load     listed ─▶ chunk by chunk, each checked ─▶ state machine
 //! open     listed ─▶ the file's raw bytes         ─▶ peer
 //! ```
-//! A *view* is a group's state at one index.
 //!
 //! Read the modules in this order: `format` (the bytes), `names`, `files` (the list of files, and all renames and deletions),
 //! `write`, `read`, `receive`, `claims` (disk space), `owner` (the directory's identity), `inspect`.
@@ -21,7 +22,7 @@
 //! - Any complete file is a valid snapshot, because the committed state up to an index never changes. A file is therefore safe to
 //!   use even if a crash has interrupted its publication or deletion.
 //!
-//! One process uses the directory at a time, because it must hold the log's lock to open it.
+//! The directory belongs to one log, and has no lock of its own. A process must hold that log's lock before it opens the directory.
 
 mod claims;
 mod files;
@@ -62,9 +63,11 @@ use read::{Opened, Outgoing, ReadError, Reader};
 use receive::Incoming;
 use write::Writer;
 
-/// The free bytes that must remain after a snapshot is received from a peer. This is the default of
-/// [`Options::min_free_bytes`](crate::Options::min_free_bytes), below which the log refuses proposals. A local snapshot needs no
-/// such reserve, because it allows the log to shrink.
+/// The free bytes that must remain after a snapshot is received from a peer. A local snapshot needs no such reserve, because it
+/// allows the log to shrink.
+///
+/// The value equals the default of [`Options::min_free_bytes`](crate::Options::min_free_bytes), the free space below which the
+/// log refuses proposals.
 pub const SNAPSHOT_RESERVE_BYTES: u64 = RESERVE_BYTES;
 /// The content size in bytes of the chunks that this version writes. Readers accept up to 1 MiB.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -97,7 +100,7 @@ pub struct SnapshotMetrics {
     pub saved: Counter,
     /// Snapshots from peers that became durable.
     pub received: Counter,
-    /// Snapshots from peers that were rejected, because they were corrupt or did not match their announcement.
+    /// Snapshots from peers that were rejected, because they were corrupt or differed from what the sender had announced.
     pub refused: Counter,
     /// Files that were found to be damaged and set aside.
     pub damaged: Counter,
@@ -121,8 +124,8 @@ pub struct SnapshotDir {
 }
 
 impl SnapshotDir {
-    /// Opens the snapshots of the log with this incarnation (the log directory's random id), and creates `dir` if it is missing.
-    /// Open the log first, because its lock also protects this directory.
+    /// Opens the snapshot directory `dir`, and creates it if it is missing. `incarnation` is the random id of the log that the
+    /// snapshots belong to. Open the log first, because its lock also protects this directory.
     ///
     /// # Errors
     /// As [`SnapshotDir::open`], and [`Error::CannotCreate`].
@@ -131,8 +134,8 @@ impl SnapshotDir {
         Self::open(Arc::new(FsDisk::new(dir, Access::ReadWrite)), incarnation)
     }
 
-    /// Opens the snapshots of the log with this incarnation. Deletes unfinished files, and renames corrupt ones. Files with other
-    /// names are ignored.
+    /// Like [`SnapshotDir::open_dir`], for an existing directory that `disk` gives access to. Deletes unfinished files, and sets
+    /// corrupt ones aside. Files whose names are not those of snapshots are ignored.
     ///
     /// # Errors
     /// [`Error::OtherIncarnation`] if the snapshots belong to another log, and [`Error::NewerSnapshot`] if a newer program wrote
@@ -146,13 +149,13 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
-        // `without_store` tracks the volume's free space for this directory only.
+        // No state machine shares the accounting of free space with this directory. `open_beside_store` is for that case.
         let claims = SpaceClaims::without_store(Arc::clone(&disk), limits.reserve_bytes);
         Self::open_in(claims, disk, incarnation, limits)
     }
 
-    /// Opens a directory that shares its volume with a state machine on disk. `account` tracks the free space for both, and
-    /// `state_bytes` returns the size of a group's state.
+    /// Opens a directory that shares its volume with a state machine's own files (the "store" in this function's name). `account`
+    /// tracks the free space for both, and `state_bytes` returns the size of a group's state.
     #[doc(hidden)]
     pub fn open_beside_store(
         dir: &Path,
@@ -165,6 +168,7 @@ impl SnapshotDir {
         Self::open_in(claims, disk, incarnation, Limits::default())
     }
 
+    /// Opens the directory, and lists the valid files in it. `claims` reserves the disk space for new files.
     fn open_in(
         claims: SpaceClaims,
         disk: Arc<dyn Disk>,
@@ -179,7 +183,8 @@ impl SnapshotDir {
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        // A group keeps only one corrupt file. Those that were set aside earlier sort first, so a newly found one replaces them.
+        // A group keeps only the corrupt file that is recorded last. `Damaged` names sort before `Complete` ones, so a file that
+        // is found to be corrupt now replaces one that was set aside earlier.
         names.sort_unstable();
         for name in names {
             match name {
@@ -205,14 +210,14 @@ impl SnapshotDir {
     }
 }
 
-/// Checks the header of a file that was found at startup. The file is listed if that is valid, and set aside if it is corrupt.
+/// Checks the header of a file that was found at startup. Lists the file if the header is valid, and else sets it aside.
 fn add_found(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     let name = Name::Complete(group, index).file_name();
     let opened = files.disk.open(&name).map_err(ReadError::from);
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));
     let what = match header {
         Ok(header) if (header.group, header.snapshot.index) == (group, index) => {
-            files.list(header, None);
+            files.list(header, None); // `None`: no disk space is reserved for an existing file
             return Ok(());
         }
         Ok(_) => "it says that it is another snapshot",
@@ -278,7 +283,7 @@ impl SnapshotStore for SnapshotDir {
         if self.files.has_intact_copy(&header)? {
             return Ok(());
         }
-        let temporary = self.files.begin(&header, None)?;
+        let temporary = self.files.begin(&header, None)?; // `None`: unlike a peer's file, this one has no announced length
         let writer = Writer::begin(temporary, &header);
         let mut writer = writer.map_err(|error| to_snapshot_error(error, 0))?;
         let written = view.write_to(&mut writer);

@@ -1,21 +1,26 @@
-//! Lets callers wait until a batch is durable. Each caller sleeps on a futex word, and is woken once.
+//! Lets the callers of the log wait until their appends are durable.
 //!
-//! The log's writer wakes all callers of a batch itself. This does not reduce throughput, because the next batch fills meanwhile.
-//! Letting the callers wake each other instead would cost latency and CPU time.
+//! The log writes appends in *batches*, which have consecutive sequence numbers. Each caller sleeps on a futex word (a 32-bit
+//! atomic on which threads can block), and is woken once, when its batch is durable.
+//!
+//! The thread that has written a batch wakes all callers of that batch itself. This does not reduce throughput, because the next
+//! batch fills meanwhile. Letting the callers wake each other instead would cost latency and CPU time.
 
 use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 
 /// Publishes the sequence number of the newest durable batch to waiting threads.
 ///
 /// About half of the callers wait for the batch in flight, and the others for the next one. Even and odd sequence numbers have
-/// separate futex words, so that batch n - 1 does not wake the callers of batch n. Each word holds twice the newest durable
-/// sequence number of its parity. The word's lowest bit is set when the log is fenced (see [`Fenced`]).
+/// separate futex words, so that batch n - 1 does not wake the callers of batch n.
+///
+/// The upper 31 bits of a word hold the sequence number of the newest durable even or odd batch. The lowest bit is set once no
+/// further batch can become durable ([`Fenced`]).
 #[derive(Debug, Default)]
 pub(crate) struct DurableSignal {
     words: [AtomicU32; 2],
 }
 
-/// The log is fenced: it has failed or was closed, and the batch will never become durable.
+/// The error of a wait: the log has failed or was closed ("fenced"), so the batch will never become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fenced;
 
@@ -57,6 +62,7 @@ impl DurableSignal {
         let (word, wanted) = self.word(sequence);
         loop {
             let value = word.load(Ordering::Acquire);
+            // `value & !1` omits the bit for `Fenced`.
             // The difference wraps around. A result in the upper half of the range means that the word is already past `wanted`.
             let distance = wanted.wrapping_sub(value & !1);
             if distance == 0 || distance > u32::MAX / 2 {

@@ -1,4 +1,6 @@
-//! Writes zeroes ahead of the log's end, which makes small batches faster in a newly allocated segment.
+//! Writes zeroes ahead of the log's end, which makes small appends faster in a newly allocated file.
+//!
+//! The log consists of preallocated files (*segments*). Each durable write appends one *batch* of records to the last segment.
 //!
 //! A new segment's space is allocated, but has never been written. The first durable write to such space also commits the file
 //! system's journal, which about doubles the latency of a small batch. One larger write of zeroes causes a single commit, and
@@ -24,8 +26,9 @@ const MEAN_BATCHES: u64 = 16;
 /// Tracks how much of the active segment's file has been written, and the mean size of recent batches.
 #[derive(Debug, Default)]
 pub(crate) struct Zeroing {
-    /// The offset up to which the file has been written. For a reused file, that includes its earlier contents.
+    /// The offset up to which the file has been written, with batches or zeroes. For a reused file, that includes its earlier contents.
     written: u64,
+    /// The moving average of the batch sizes.
     mean_bytes: u64,
 }
 
@@ -35,9 +38,10 @@ impl Zeroing {
         self.written = written.next_multiple_of(PAGE_BYTES);
     }
 
-    /// Writes zeroes after a durable batch, if recent batches are small and little written space remains ahead of them.
+    /// Called after each durable batch. Writes more zeroes if batches are small, and the next one could reach space that has never
+    /// been written.
     ///
-    /// `offset` and `bytes` give the batch's position in the file, and `file_bytes` is the file's length.
+    /// `offset` and `bytes` are the batch's start in the file and its length. `file_bytes` is the file's length.
     pub(crate) fn after_batch(
         &mut self,
         file: &dyn DiskFile,

@@ -8,7 +8,8 @@
 //! 2 recorded  the address in the directory's record
 //! 3 fallback  the address that the caller passes, usually from a group's membership
 //! ```
-//! Any of them may be outdated, so a dial tries all in this order. If another node responds, the handshake rejects it.
+//! Any of them may be outdated, so a dial tries all in this order. If another node now has an address, the handshake rejects that node.
+//! A node *announces* its own address in the handshake when it dials this node.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,7 +22,8 @@ use tokio::sync::watch;
 
 use crate::error::Error;
 
-/// How long an address is tried before the next one is tried too. An abandoned address often drops packets silently.
+/// How long an address is tried alone before the next one is tried in parallel. A dial cannot wait for each failure, because an
+/// outdated address often drops packets silently.
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The addresses of all enrolled nodes. The book is empty on a node that is not enrolled.
@@ -30,7 +32,7 @@ pub(crate) struct AddressBook(Mutex<BTreeMap<NodeId, Entry>>);
 
 struct Entry {
     recorded: PeerAddress,
-    /// The last seen address. Only an announcement wakes the receivers of this channel.
+    /// The last seen address. Each dial in progress watches this channel, and is woken only by an announcement.
     seen: watch::Sender<Option<PeerAddress>>,
 }
 
@@ -45,7 +47,7 @@ impl Entry {
 }
 
 impl AddressBook {
-    /// Replaces the list of nodes and their recorded addresses.
+    /// Replaces the list of nodes and their recorded addresses. A node that stays in the list keeps its seen address.
     pub fn record(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
         let mut entries = self.0.lock();
         let mut before = std::mem::take(&mut *entries);
@@ -70,7 +72,7 @@ impl AddressBook {
         if let Some(entry) = self.0.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
                 *seen = Some(address.clone());
-                false
+                false // stores the value without waking the receivers
             });
         }
     }
@@ -91,7 +93,8 @@ impl AddressBook {
 
     /// Returns the first successful connection to any address of a node. If all fail, returns the error of the best address.
     ///
-    /// An address that the node announces during the dial is tried at once.
+    /// An address that the node announces during the dial is tried at once. A node that is not in the book is dialled only at
+    /// `fallback`.
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
         &self,
         node: NodeId,

@@ -1,8 +1,11 @@
 //! Encodes and decodes Raft messages. All integers are little endian.
 //!
-//! The sender and the receiver are not encoded, because they are the two ends of the connection. A frame has two sections:
-//! `meta` holds the messages' fields, and `blocks` holds the encoded batches of log entries. For the blocks of an append,
-//! `meta` has only their count and lengths.
+//! Messages travel in frames, and one frame holds many messages. A frame has two sections:
+//! - `meta` holds each message's group, term, kind and fields, in that order.
+//! - `blocks` holds the log entries of all appends. A *block* is an encoded batch of entries. For the blocks of an append, `meta`
+//!   has only their count and lengths.
+//!
+//! The sender and the receiver are not encoded, because they are the two ends of the connection.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -20,6 +23,7 @@ use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 use crate::error::Error;
 
+// The kinds of message. `APPEND_NO_SPACE` encodes `AppendResponse::NoRoom`, and `QUIESCE` encodes `Message::Rest`.
 const PRE_VOTE: u8 = 1;
 const PRE_VOTE_RESPONSE: u8 = 2;
 const REQUEST_VOTE: u8 = 3;
@@ -66,8 +70,8 @@ const QUIESCE_SINCE_MINOR: u16 = 4;
 const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
 /// The first minor version in which a joining node learns that it needs an invitation. An older node's request times out.
 const NOT_INVITED_SINCE_MINOR: u16 = 6;
-/// The minimum size of a block that shares its frame's buffer instead of being copied. Such a block keeps the whole buffer alive,
-/// but a frame is seldom more than four times this size.
+/// A received block of at least this size is a slice of its frame's buffer. A smaller one is copied. A slice keeps the whole buffer
+/// alive, which is acceptable at this size, because a frame is seldom more than four times as large.
 const MIN_SLICED_BYTES: usize = 256 << 10;
 
 impl From<Envelope> for Item {
@@ -198,6 +202,7 @@ fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
     }
 }
 
+/// Decodes the fields of a response to an append. `kind` is one of the four `APPEND_*` kinds, and has already been read.
 fn append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> {
     let first = Index(u64(meta)?);
     Ok(match kind {
@@ -335,7 +340,7 @@ fn membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
 
 /// Returns the approximate size of a message in bytes, including its blocks. The queue limits count this size.
 pub fn weight(message: &Message) -> usize {
-    64 + message.payload_bytes()
+    64 + message.payload_bytes() // 64 is a flat estimate for the fields
 }
 
 fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
@@ -367,8 +372,8 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 
 /// The reasons for which a leader refuses proposals, in the order of their codes.
 ///
-/// Protocol 2.0 has no field for a reason, and ignores the term of a refusal. The code therefore travels in the term field.
-/// Codes count down from `u64::MAX`, which no real term reaches.
+/// A refusal has no field for a reason, because protocol version 2.0 had none. A peer of that version ignores the term of a refusal,
+/// so the code travels in the term field. Codes count down from `u64::MAX`, which no real term reaches.
 const REASONS: [Refusal; 5] = [
     Refusal::NoLeader,
     Refusal::Busy,
@@ -390,7 +395,8 @@ fn decode_reason(term: Term) -> Refusal {
     known.unwrap_or(Refusal::NoLeader)
 }
 
-/// Writes the joining node's incarnation (the id of its data directory), and then the node itself as a membership of one member.
+/// Writes a join request: the joining node's incarnation (the id of its data directory), and then its id, role and address. Those
+/// three are encoded as a membership with exactly one member.
 fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_kind(meta, JOIN, &[request.incarnation]);
     let joiner = [(request.node, request.member.clone())];
@@ -442,11 +448,13 @@ fn membership(meta: &mut Bytes) -> Result<Membership, Error> {
     membership.map_err(|_| Error::Malformed("membership"))
 }
 
+/// Writes a message's kind, followed by `numbers`.
 fn put_kind(meta: &mut BytesMut, kind: u8, numbers: &[u64]) {
     meta.put_u8(kind);
     put_numbers(meta, numbers);
 }
 
+/// Writes a message's kind, followed by `flag`.
 fn put_flag(meta: &mut BytesMut, kind: u8, flag: bool) {
     meta.put_u8(kind);
     meta.put_u8(u8::from(flag));
@@ -458,6 +466,7 @@ fn put_numbers(meta: &mut BytesMut, numbers: &[u64]) {
     }
 }
 
+/// Writes `bytes` with a length prefix.
 fn put_bytes(meta: &mut BytesMut, bytes: &[u8]) {
     meta.put_u32_le(length(bytes.len()));
     meta.put_slice(bytes);
@@ -471,6 +480,7 @@ fn take_bytes(meta: &mut Bytes) -> Result<Bytes, Error> {
     Ok(meta.split_to(length))
 }
 
+/// Converts a length or a count to the width in which it is encoded.
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 fn length(length: usize) -> u32 {
     u32::try_from(length).expect("blocks, payloads and frames are far below 4 GiB")
@@ -489,7 +499,7 @@ fn vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
 /// Decodes the blocks of an append. Small blocks are copied out of the frame. A slice would keep the whole receive buffer alive
 /// for as long as the group keeps the block, so that 140 bytes could pin 1 MiB.
 fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error> {
-    let count = take_count(meta, 4)?;
+    let count = take_count(meta, 4)?; // each block has a 4-byte length in `meta`
     let mut taken = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;
@@ -511,7 +521,7 @@ fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error
 }
 
 fn take_payloads(meta: &mut Bytes) -> Result<Vec<Bytes>, Error> {
-    let count = take_count(meta, 4)?;
+    let count = take_count(meta, 4)?; // each payload has at least its 4-byte length
     let mut payloads = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;

@@ -1,16 +1,21 @@
 //! How nodes authenticate each other: with certificates, with a shared secret, or not at all.
 //!
-//! A peer's certificate must be signed by a trusted certificate authority (CA), and it must name *the node that the peer claims
-//! to be*: its subject alternative names must include the URI from [`node_uri`] or [`seat_uri`]. The CA's signature alone is not
-//! enough. The CA may also sign certificates of clients and of other clusters, and one node must not impersonate another.
+//! By default, a peer's certificate must be signed by a trusted certificate authority (CA), and must name *the node that the peer
+//! claims to be*. The CA's signature alone is not enough, because the CA may also sign certificates of clients and of other
+//! clusters, and because one node must not impersonate another. [`PeerCheck`] can select a check of the host instead, or none.
+//!
+//! A certificate names a node with a URI among its subject alternative names. The URI stands either for one node id
+//! ([`node_uri`]), or for all node ids that one machine gets over time ([`seat_uri`]).
+//!
+//! Each end states its node id in the *hello*, its first message on a connection:
 //!
 //! ```text
 //! dialler    connects ─▶ mutual TLS 1.3 ─▶ checks that the certificate names the dialled node ─▶ hello
 //! acceptor   accepts  ─▶ mutual TLS 1.3 ─▶ hello ─▶ checks that the certificate names the node in the hello
 //! ```
-//! The *hello* is the first message of a connection, in which the sender states its node id.
 //!
-//! TLS session resumption is disabled, because it would admit peers that the current CAs do not trust.
+//! TLS session resumption is disabled. A resumed session skips the certificate check, and would admit a peer whose CA is no longer
+//! trusted.
 
 use std::sync::Arc;
 
@@ -61,9 +66,10 @@ pub struct Ends {
     /// The configuration for outgoing connections.
     pub connector: TlsConnector,
     verifier: Arc<dyn ClientCertVerifier>,
-    /// The identity that a peer's certificate must contain.
+    /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
-    /// Separate certificates for outgoing connections. If this is set, its connector replaces `connector`.
+    /// The configurations that are built from separate certificate files for outgoing connections, if the node has such files.
+    /// Their connector is then used instead of `connector`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
@@ -81,7 +87,7 @@ impl Ends {
 }
 
 impl Credentials {
-    /// Reads the files of a node's certificates, if it has any.
+    /// Loads the credentials of `node`. With certificates, this reads their files, and peers' certificates must name their node ids.
     pub fn open(
         authentication: &Authentication,
         cluster_id: u64,
@@ -113,6 +119,7 @@ impl Credentials {
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
+                // The main configurations are built in the same way, and also refer to those for outgoing connections.
                 let build = move |files: &CertificateFiles, found| {
                     Ok(Ends {
                         dialling: dialling.clone(),
@@ -138,9 +145,9 @@ pub fn node_uri(cluster_id: u64, node: NodeId) -> String {
     format!("multiraft://{cluster_id}/node/{node}")
 }
 
-/// The distance between the node ids of one seat.
+/// The distance between the successive node ids of one machine.
 ///
-/// A *seat* is a fixed number for one machine. The machine gets a new node id each time its disk is replaced, and keeps its seat.
+/// A machine gets a new node id each time its disk is replaced. Its *seat* is a number that stays the same: the id modulo this value.
 /// Seat 3 has the ids 3, 10003, 20003 and so on, so one certificate can cover all of them.
 pub const SEAT_STRIDE: u32 = 10_000;
 
@@ -167,6 +174,7 @@ pub fn check_identity(
     check_uri(certificate, &uris(cluster_id, node))
 }
 
+/// Checks that a certificate has one of two URIs: that of the node (`expected`), or that of its seat.
 fn check_uri(
     certificate: &CertificateDer<'_>,
     [expected, seat]: &[String; 2],
@@ -215,6 +223,7 @@ fn build_ends(
             return Err(files.certificate.unusable(reason));
         }
     };
+    // `chain[0]` is this node's own certificate. It must pass the checks that peers will run: first the name, and below the chain.
     if **check == PeerCheck::Node {
         check_uri(&chain[0], own_uris).map_err(|error| files.certificate.unusable(error))?;
     }
@@ -227,7 +236,8 @@ fn build_ends(
         .map_err(unusable)?;
     match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => {}
-        // A reload that only reduces trust is accepted even if it invalidates this node's certificate. Otherwise:
+        // `only_restricts` marks a reload that can only reduce trust: this node's certificate is unchanged, and no CA is new. Such
+        // a reload is accepted even if it invalidates this node's certificate. Otherwise:
         // 1. An attacker steals the keys of this node and of node B, and both certificates are revoked.
         // 2. This node rejects the new revocation list, because the list includes its own certificate.
         // 3. This node keeps accepting the attacker as node B.

@@ -1,13 +1,15 @@
 //! Delays messages that no client waits for, so that several messages share one frame and one fsync on the peer.
 //!
-//! A deferred message waits in one of two places:
+//! The sender marks each message as *urgent* or *deferred*. A frame is a batch of messages from the connection's send queue. An
+//! urgent message causes a frame to be sent at once. A deferred message waits in one of two places:
 //!
-//! - A message that makes the peer sync its log is **held** outside the send queue, and so are its group's later appends. Held
-//!   messages are released by an urgent message that belongs to one of their groups, or that makes the peer sync anyway.
+//! - A message that makes the peer sync its log is **held** outside the send queue, and so are the later deferred data messages
+//!   of its Raft group, which must keep their order. An urgent message releases all held messages into the queue if it belongs to
+//!   one of their groups, or if it makes the peer sync anyway.
 //! - Any other message enters the send queue, and is sent with the next frame.
 //!
-//! No message waits longer than [`DELAY`]. The first one after an idle period is sent at once, because another message is
-//! unlikely to follow in time.
+//! No message waits longer than [`DELAY`]. The connection is *idle* if it has had no deferred message for that long. The first
+//! deferred message on an idle connection is sent at once, because another one is unlikely to follow in time.
 
 use std::time::Duration;
 
@@ -29,13 +31,13 @@ const MAX_HELD_BYTES: usize = 32 << 10;
 pub(crate) struct Deferral {
     /// The held messages, oldest first.
     held: Vec<Item>,
-    /// The total size of `held`.
+    /// The total size of `held`, as [`weight`] measures it.
     bytes: usize,
     /// When the oldest held message was deferred.
     held_since: Option<Instant>,
     /// When the oldest deferred message in the send queue was deferred.
     queued_since: Option<Instant>,
-    /// When the last message was deferred, or `None` after an idle period. While this is set, the connection's task has a timer.
+    /// When the last message was deferred, or `None` if the connection is idle. While this is set, [`Self::deadline`] is set too.
     last_deferred_at: Option<Instant>,
     /// Whether the send queue has a message that cannot wait.
     is_due: bool,
@@ -47,12 +49,13 @@ impl Deferral {
         self.is_due
     }
 
-    /// Returns when [`Self::on_timer`] must be called. A later message never makes that time earlier.
+    /// Returns the time at which the connection's task must call [`Self::on_timer`]. A later message never makes that time earlier.
     pub fn deadline(&self) -> Option<Instant> {
         let times = [self.held_since, self.queued_since, self.last_deferred_at];
         times.into_iter().flatten().min().map(|since| since + DELAY)
     }
 
+    /// Queues a message that must be sent at once. Fails if the queue's lane (its part for control or for data messages) is full.
     pub fn push_urgent(
         &mut self,
         item: Item,
@@ -66,6 +69,7 @@ impl Deferral {
         queue.push(item, config)
     }
 
+    /// Holds or queues a message that may wait. It is treated as urgent if the connection is idle, or the batch has reached a limit.
     pub fn push_deferred(
         &mut self,
         item: Item,
@@ -91,6 +95,7 @@ impl Deferral {
         queue.push(item, config)
     }
 
+    /// Makes a frame due if a message has waited for [`DELAY`], and detects that the connection has become idle.
     pub fn on_timer(&mut self, queue: &mut Queue, now: Instant) {
         let has_expired = |since: Instant| now >= since + DELAY;
         if self.held_since.is_some_and(has_expired) {
@@ -100,7 +105,7 @@ impl Deferral {
         self.last_deferred_at.take_if(|at| has_expired(*at));
     }
 
-    /// Adds about one frame of messages to `items`, if one is due.
+    /// If a frame is due, moves about `frame_bytes` of messages from `queue` to `items`. Another frame is due if messages remain.
     pub fn take(&mut self, queue: &mut Queue, items: &mut Vec<Item>, frame_bytes: usize) {
         if self.is_due {
             queue.take_into(items, frame_bytes);

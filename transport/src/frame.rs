@@ -1,13 +1,18 @@
-//! Builds and decodes frames. A frame carries the messages of many groups under one header and one checksum.
+//! Builds and decodes the frames that carry Raft messages between two nodes.
+//!
+//! A frame holds the messages of many groups. After its header comes the *meta* section, with the messages except for their log
+//! entries. The entries follow in *blocks*, which are encoded runs of entries. Heartbeats and their responses have a fixed size,
+//! and have their own lists in the meta section.
 //!
 //! ```text
 //! header: u32 meta bytes | u32 block bytes | u32 crc32 of the lengths and the meta | u32 version
 //! meta:   u32 heartbeats  × {u32 group, u64 term, u64 commit, u64 read round}     28 bytes each
 //!         u32 responses   × {u32 group, u64 term, u64 read round}                 20 bytes each
 //!         u32 messages    × see [`crate::codec`]
-//! blocks: encoded log entries, back to back; each block has its own checksum, so the frame's checksum omits them
+//! blocks: back to back; each block has its own checksum, so the frame's checksum omits them
 //! ```
-//! A read round numbers the heartbeats that confirm reads (thesis §6.4). A frame without messages is a ping.
+//! The *read round* is a counter that a response echoes, so that the leader knows which reads it confirms (Raft thesis §6.4).
+//! A frame without messages is a ping.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -28,7 +33,7 @@ pub const MAX_META_BYTES: usize = 8 << 20;
 /// The maximum total size of a frame's blocks. It leaves room for one block of the largest size after `MAX_META_BYTES` of others.
 pub const MAX_BLOCKS_BYTES: usize = MAX_BLOCK_BYTES + MAX_META_BYTES;
 const VERSION: u32 = 1;
-/// The size of the three list lengths together.
+/// The size of the three counts in the meta section: of heartbeats, responses and other messages.
 const COUNTS_BYTES: usize = 12;
 /// The encoded size of a heartbeat.
 const HEARTBEAT_BYTES: usize = 28;
@@ -38,7 +43,7 @@ const RESPONSE_BYTES: usize = 20;
 /// The decoder preallocates space for at most this many messages.
 const MAX_RESERVED_ITEMS: usize = 1024;
 
-/// A frame's lengths, checked against the limits.
+/// A decoded header, whose lengths are within the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The size of the meta section in bytes.
@@ -48,8 +53,10 @@ pub struct Header {
     crc: u32,
 }
 
-/// The error for a message that would make the frame exceed its limits. A receiver of such a frame would close the connection,
-/// which all groups share. If the frame is empty, the message is too large for any frame.
+/// The error for a message that would make the frame exceed its limits. If the frame is empty, the message is too large for any
+/// frame.
+///
+/// The sender enforces the limits because the receiver of an oversized frame would close the connection, which all groups share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message has no room in the frame")]
 pub struct FrameFull;
@@ -59,6 +66,7 @@ pub struct FrameFull;
 pub struct FrameBuilder {
     heartbeats: BytesMut,
     responses: BytesMut,
+    /// All messages other than heartbeats and their responses.
     messages: BytesMut,
     message_count: usize,
     blocks: Vec<Bytes>,
@@ -76,6 +84,7 @@ impl FrameBuilder {
     /// # Errors
     /// The message does not fit. The frame is unchanged.
     pub fn push(&mut self, item: &Item) -> Result<(), FrameFull> {
+        // Save the current lengths, so that the message can be removed again if it exceeds a limit.
         let (heartbeats, responses) = (self.heartbeats.len(), self.responses.len());
         let (messages, message_count) = (self.messages.len(), self.message_count);
         let (blocks, block_bytes) = (self.blocks.len(), self.block_bytes);
@@ -92,6 +101,7 @@ impl FrameBuilder {
         Err(FrameFull)
     }
 
+    /// Encodes one message without checking the limits.
     #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
     fn put(&mut self, item: &Item) {
         match item.message {
@@ -129,12 +139,14 @@ impl FrameBuilder {
     /// Returns the frame as the pieces to write, in order: the header with the meta section, then each block.
     pub fn finish(mut self) -> Vec<Bytes> {
         let mut pieces = Vec::new();
-        self.drain(0, |piece| pieces.push(piece));
+        self.drain(0, |piece| pieces.push(piece)); // 0: no block is copied
         pieces
     }
 
-    /// Passes the frame's pieces to `on_piece`, and empties the builder for reuse. A block that is smaller than
-    /// `copy_below_bytes` is copied into the preceding piece.
+    /// Passes the frame to `on_piece` in consecutive pieces, and empties the builder for reuse.
+    ///
+    /// A block of at least `copy_below_bytes` is a piece of its own, and is not copied. Smaller blocks are copied into the output
+    /// buffer, which results in fewer pieces.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,
@@ -208,7 +220,7 @@ pub fn decode_body(header: Header, body: Bytes) -> Result<Vec<Item>, Error> {
     decode_body_as(header, body, |item| item)
 }
 
-/// Like [`decode_body`], but converts each message as it is decoded, which saves a second vector.
+/// Like [`decode_body`], but calls `convert` on each message as it is decoded, so that the caller needs no second vector.
 pub(crate) fn decode_body_as<T>(
     header: Header,
     mut body: Bytes,
@@ -232,6 +244,7 @@ pub(crate) fn decode_body_as<T>(
             .min(MAX_RESERVED_ITEMS)
             .next_power_of_two(),
     );
+    // `take_count` reads a list's count. It fails if the remaining bytes cannot hold that many items of the given size.
     for _ in 0..codec::take_count(&mut meta, HEARTBEAT_BYTES)? {
         items.push(convert(Item {
             group: GroupId(codec::u32(&mut meta)?),

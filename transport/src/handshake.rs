@@ -1,10 +1,11 @@
-//! The handshake that opens every connection. Each end sends a *hello* with its identity and the kind of connection.
+//! The handshake that opens every connection between two nodes. Each end sends a *hello* with its identity and the kind of
+//! connection.
 //!
 //! ```text
 //! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
 //!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
-//! The *incarnation* is the random id of the sender's data directory.
+//! `from` and `to` are node ids. The *incarnation* is the random id of the sender's data on disk. It changes if the disk is wiped.
 //!
 //! The dialler (the end that connects) sends its hello first. The acceptor responds with its own even if it refuses the connection,
 //! so that both ends can log the reason. Another major version is refused. Within a major version the hello keeps its length, and a
@@ -17,27 +18,37 @@
 //! | Introduction | The higher node id, if its peer does not connect | The dialler's address ([`crate::introduce`]) |
 //! | Inquiry | Either node | One request and its response ([`crate::inquiry`]) |
 //!
+//! With TLS, each end's certificate must name the node in its hello ([`crate::credentials`]). A node that has a cluster secret
+//! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
+//! ([`crate::secret`]).
+//!
+//! # Who may connect
+//!
+//! `common.admission` decides which peers may connect. It also holds the state for dialling them.
+//!
+//! - Two processes must not run under one node id, for example on copies of one disk, because both would vote as that node. The
+//!   other process with this node's id is called its *twin*. The ends exchange random process ids to detect one.
+//! - A cluster may register its nodes in a metadata group, which is called the *directory* and is unrelated to the file system.
+//! - A registered node is *enrolled*. It has a [`Roster`](multiraft_engine::enrolment::Roster), which lists the incarnation of
+//!   each registered node. Except for inquiries, an enrolled node accepts only the peers that its roster admits.
+//!
+//! # Minor versions
+//!
 //! Each minor version adds a feature, which is used only if both ends have that version:
 //!
 //! 1. Introductions.
 //! 2. The dialler of a connection for messages sends its own address after the hellos, encoded as in an introduction. The
 //!    acceptor might otherwise know only the connection's ephemeral source port.
-//! 3. Both ends of such a connection then send their client address in the same encoding, with port 0 for none. The transport
-//!    only stores it, for callers that list the members of a group.
+//! 3. Both ends of such a connection then send the address at which they serve clients, in the same encoding, with port 0 for
+//!    none. The transport only stores it, for callers that list the members of a group.
 //! 4. An idle group may pause its heartbeats (`codec.rs`).
 //! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
 //! 6. Inquiries, and process ids. Each end sends a random u64 that identifies its process, the dialler first. The id follows the
 //!    hellos and any proofs of the cluster secret, and precedes any address. The acceptor responds with 0 and closes if another
-//!    process of that node is connected. Two copies of one data directory could otherwise run at once, and both vote as one node.
-//! 7. Each process id is followed by a u64 that identifies the node's *directory*, or by 0 for none. The directory is the cluster's
-//!    metadata group, and a node that it has registered is *enrolled*. An enrolled node accepts only the peers in its
-//!    [`Roster`](multiraft_engine::enrolment::Roster), except for inquiries. An inquiry may name node 0 as its receiver, which
-//!    matches any node.
+//!    process is connected under the dialler's node id.
+//! 7. Each process id is followed by the u64 id of the directory in which the node is enrolled, or by 0 for none. The hello of an
+//!    inquiry may have 0 in `to`, which matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.
-//!
-//! With TLS, each end's certificate must name the node in its hello ([`crate::credentials`]). A node that has a cluster secret
-//! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
-//! ([`crate::secret`]).
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -114,7 +125,7 @@ impl Hello {
 /// The data that a peer sends about itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The random id of the peer's data directory.
+    /// The random id of the peer's data on disk.
     pub incarnation: u64,
     /// The peer's minor protocol version.
     pub minor: u16,
@@ -224,7 +235,10 @@ pub(crate) async fn connect_to_any(
     dial_address(common, None, address, INQUIRY).await
 }
 
-/// Opens a [standby connection](crate::standby), which the peer uses if it cannot dial this node. The caller must apply a timeout.
+/// Opens a connection that the caller then offers to the peer as a [standby connection](crate::standby): an idle connection that
+/// the peer uses if it cannot dial this node. The offer is an inquiry, so the connection has that kind.
+///
+/// The caller must apply a timeout.
 pub(crate) async fn connect_to_offer(
     common: &Common,
     peer: NodeId,
@@ -234,8 +248,10 @@ pub(crate) async fn connect_to_offer(
     Ok(dial_address(common, Some(peer), address, INQUIRY).await?.0)
 }
 
-/// Connects to a peer. For an enrolled peer, the [address book](crate::address_book) takes precedence over `address`. If the dial
-/// fails or is slow, the handshake runs on the standby connection that the peer has opened in advance.
+/// Connects to a peer, and runs the dialler's side of the handshake.
+///
+/// For an enrolled peer, the addresses in the [address book](crate::address_book) are tried before `address`. If the dial fails
+/// or is slow, the handshake runs on a standby connection instead, provided that the peer has offered one.
 async fn dial(
     common: &Common,
     peer: NodeId,
@@ -287,7 +303,7 @@ async fn dial_address(
         .await
 }
 
-/// Runs the dialler's side of the handshake.
+/// Runs the dialler's side of the handshake. If `expected` is `None`, any node may respond.
 async fn initiate(
     common: &Common,
     expected: Option<NodeId>,
@@ -308,7 +324,8 @@ async fn initiate(
     check(config, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
-        // The responder has this node's id. With another incarnation, it is a twin: a second process that uses this id.
+        // The acceptor has this node's id. With the same incarnation, this node has dialled itself. With another one, the dial has
+        // reached a twin.
         (None, Some(peer)) if peer == config.node => {
             if theirs.incarnation != config.incarnation {
                 common.admission.twin.on_duplicate_reached();
@@ -341,7 +358,7 @@ async fn initiate(
     if theirs.minor >= PROCESS_SINCE_MINOR {
         send_process(&mut stream, common, &theirs).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        // Process id 0 means that another process is already connected to the peer under this node's id.
+        // Process id 0 means that a twin is already connected to the peer. This node thus detects the twin without reaching it.
         if process.is_none() {
             common.admission.twin.on_duplicate_detected();
             return Err(Error::Duplicate(config.node));
@@ -365,6 +382,7 @@ async fn send_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Resu
     Ok(stream.writer.send(&bytes).await?)
 }
 
+/// Reads the id of the directory in which the peer is enrolled. Returns `None` if it is not enrolled, or if its version sends no id.
 async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZeroU64>, Error> {
     if peer.minor < DIRECTORY_SINCE_MINOR {
         return Ok(None);
@@ -374,7 +392,7 @@ async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZe
 
 /// Runs the handshake on an incoming connection. The dialler gets a hello even if it is refused.
 ///
-/// `connected` returns a node's process id, if that node already has a connection for messages.
+/// `connected` returns the process id of a node that already has a connection for messages to this node.
 pub async fn accept(
     stream: TcpStream,
     common: &Common,
@@ -410,6 +428,7 @@ pub(crate) async fn respond(
         ..
     } = common;
     let ours = hello(common, theirs.from, theirs.kind);
+    // If both ends have a secret, the hello is followed by a random challenge for the dialler's proof.
     let random: [u8; RANDOM_BYTES] = rand::random();
     let response = encode(ours);
     if ours.has_secret && theirs.has_secret {
@@ -422,7 +441,7 @@ pub(crate) async fn respond(
     }
     check(config, theirs)?;
     if (theirs.from, theirs.to, theirs.incarnation) == (ours.from, 0, ours.incarnation) {
-        return Err(Error::Closed); // this node has dialled its own address
+        return Err(Error::Closed); // this node's own inquiry to any node (`to` is 0) has reached this node
     }
     let node = check_dialler(config, theirs)?;
     common.admission.check(node)?;
@@ -436,6 +455,7 @@ pub(crate) async fn respond(
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         peer.process = Some(process.ok_or(Error::Malformed("process 0"))?);
         directory = read_directory(&mut stream, &peer).await?;
+        // If another process is connected under the dialler's node id, refuse the dialler with process id 0.
         if connected(node).is_some_and(|first| Some(first) != process) {
             common.metrics.duplicates.inc();
             stream.writer.send(&0_u64.to_le_bytes()).await?;
@@ -500,6 +520,7 @@ fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
     ))
 }
 
+/// Reads the dialler's own address, which must not be absent.
 async fn read_introduction(stream: &mut Stream) -> Result<PeerAddress, Error> {
     let address = read_address(stream).await?;
     address.ok_or(Error::Malformed("port 0 in an introduction"))

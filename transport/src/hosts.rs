@@ -1,5 +1,8 @@
 //! Checks peer certificates by host name, as etcd does, instead of by node id.
 //!
+//! A name in a certificate is *allowed* if it passes the operator's optional lists of common names and hosts ([`HostCheck`]). Each
+//! end of a connection checks the certificate of the other end:
+//!
 //! | End | Check in addition to the CA and its revocation list |
 //! |---|---|
 //! | Dialler | The certificate is valid for the dialled host, and has an allowed name. |
@@ -56,19 +59,20 @@ pub struct HostCheck {
 }
 
 impl HostCheck {
-    /// Whether `common_names` or `hosts` restricts the allowed names.
+    /// Returns whether the allowed names are restricted, which is the case if `common_names` or `hosts` is not empty.
     #[doc(hidden)]
     pub fn filters(&self) -> bool {
         !(self.common_names.is_empty() && self.hosts.is_empty())
     }
 
-    /// Whether a certificate has allowed names.
+    /// Returns whether a certificate passes both lists of allowed names.
     #[doc(hidden)]
     pub fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
         !self.filters() || self.check_names(certificate).is_ok()
     }
 
     /// Returns a certificate's names if they are allowed. One connection carries both directions, so both ends run this check.
+    ///
     /// `leaf` is the peer's own certificate, the first of its chain.
     fn check_names(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
         let names = Names::of(leaf).ok_or(Error::Refused("its certificate cannot be read"))?;
@@ -120,10 +124,10 @@ impl PeerCheck {
 
 /// Whether the certificate is valid for this host name or IP address.
 fn covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
-    let both = ParsedCertificate::try_from(certificate)
+    let certificate_and_name = ParsedCertificate::try_from(certificate)
         .ok()
         .zip(ServerName::try_from(host).ok());
-    both.is_some_and(|(parsed, name)| verify_server_name(&parsed, &name).is_ok())
+    certificate_and_name.is_some_and(|(parsed, name)| verify_server_name(&parsed, &name).is_ok())
 }
 
 /// Returns the error for a certificate that is not valid for `expected`. It lists the certificate's alternative names.

@@ -1,16 +1,25 @@
 //! Inquiries: one request to a peer and its response, on a connection of their own.
 //!
+//! Like every connection, an inquiry begins with a handshake. Each side sends a *hello*, which states its cluster id and node id.
+//!
 //! ```text
-//! hello, kind 4 ─▶ ◀─ hello;   request ─▶ ◀─ response, each as: u32 length | u32 crc32 | bytes
+//! caller                                  peer
+//!   hello (kind 4: inquiry)           ─▶
+//!                                     ◀─  hello
+//!   request                           ─▶
+//!                                     ◀─  response
+//!
+//! request, response = | u32 length | u32 crc32 | bytes |
 //! ```
-//! The transport itself serves the requests that find peers (`discovery.rs`) or set up a spare connection (`standby.rs`). It passes
-//! all others to the application. Monitoring uses inquiries, because a node can authenticate to another node only as its peer.
+//! The transport itself serves two kinds of request, which begin with a tag: those that find peers (`discovery.rs`), and those that
+//! set up a spare *standby* connection (`standby.rs`). It passes all other requests to the application. The application monitors
+//! other nodes in this way, because a node has credentials to authenticate as a peer, but not as a client.
 //!
 //! A connection may also open a *tunnel* instead of sending a request. It then carries an opaque byte stream (`tunnel.rs`).
 //!
-//! A new `multiraft etcd` member must query its peers before it has a node id. Such a caller is a *visitor*, and uses the id
-//! 2³² − 1. It may not know the peer's cluster id and node id either. The peer responds even to a hello that it rejects, so the
-//! visitor learns these ids from the response, and retries.
+//! A node that is started with the command `multiraft etcd` may have to query its peers before it has a node id. Such a caller is a
+//! *visitor*, and uses the id `u32::MAX`. It may not know the peer's cluster id and node id either. The peer sends its own hello even
+//! if it rejects the visitor's, so the visitor learns these ids from that hello, and retries.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 
@@ -51,7 +60,9 @@ pub struct Inquiry {
     pub answer: oneshot::Sender<Vec<u8>>,
 }
 
+/// The serving side of inquiries.
 pub(crate) struct Inquiries {
+    /// Limits the number of concurrent inquiries.
     slots: Slots,
     /// The channel that passes requests to the application. `None` until `listen` is called.
     listener: Mutex<Option<mpsc::Sender<Inquiry>>>,
@@ -65,6 +76,7 @@ impl Inquiries {
         }
     }
 
+    /// Returns the channel of incoming requests, which replaces any earlier one.
     pub fn listen(&self) -> mpsc::Receiver<Inquiry> {
         let (sender, receiver) = mpsc::channel(MAX_OPEN);
         *self.listener.lock() = Some(sender);
@@ -85,7 +97,7 @@ impl Inquiries {
             .ok_or(Error::Refused("too many inquiries"))?;
         let chain = stream.chain.clone();
         let serving = async {
-            // A network that drops the request may also drop the closing packet. The timeout then frees the slot.
+            // A network that drops the request may also drop the peer's TCP close. This shorter timeout then frees the slot early.
             let reading =
                 tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
             let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
@@ -95,6 +107,7 @@ impl Inquiries {
                 let response = discovery::respond(common, peer, stream.remote, request).await?;
                 return write(&mut stream, &response).await.map(|()| None);
             }
+            // The peer offers this connection as a standby, which this node uses later if it cannot dial the peer.
             if request == standby::TAG && common.admission.has_standbys() {
                 write(&mut stream, standby::TAG).await?;
                 common.admission.standbys.keep(from, stream);
@@ -129,6 +142,7 @@ impl Inquiries {
     }
 }
 
+/// Dials a peer, sends it a request, and returns its response.
 pub(crate) async fn inquire(
     common: &Common,
     peer: NodeId,
@@ -154,8 +168,8 @@ pub(crate) async fn round_trip(
 
 /// Sends a request for a caller that has no node id yet. Returns the responding node's cluster id and its response.
 ///
-/// `guess` holds the expected cluster id and node id. A node responds even to a hello that it refuses, so a wrong guess is
-/// corrected.
+/// `guess` holds the cluster id and node id that the caller expects at `address`. If they are wrong, the request is repeated with
+/// the ids from the node's hello.
 pub async fn inquire_as_visitor(
     credentials: &Credentials,
     guess: (u64, NodeId),
@@ -171,7 +185,8 @@ pub async fn inquire_as_visitor(
     .await
 }
 
-/// Like [`inquire_as_visitor`], for a caller that will listen on `ports`. The ports decide whether the dial may omit TLS.
+/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. Whether those listeners use TLS decides whether this
+/// dial may omit TLS.
 #[doc(hidden)]
 pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
@@ -183,7 +198,7 @@ pub async fn visit(
     // The cluster id and the node id may each need one correction.
     let mut corrections = 0..2;
     loop {
-        let config = Config::new(cluster_id, visitor, u64::MAX);
+        let config = Config::new(cluster_id, visitor, /* incarnation */ u64::MAX);
         let mut common = Common::new(config, credentials.clone(), address.clone());
         common.admission.dialler.ports = ports.clone();
         match inquire(&common, peer, address, request).await {
@@ -210,6 +225,7 @@ pub async fn inquire_at(
     exchange(&mut stream, request).await
 }
 
+/// Sends a request on an established connection, and reads the response.
 pub(crate) async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<u8>, Error> {
     write(stream, request).await?;
     let header = read_header(stream).await?;
@@ -225,6 +241,7 @@ async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
 /// Reads a request. Returns `None` if the peer opens a tunnel instead.
 async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
     let header = read_header(stream).await?;
+    // A tunnel begins with a reserved length and a zero checksum.
     if header == (tunnel::OPEN, 0) {
         return Ok(None);
     }

@@ -1,13 +1,17 @@
 //! The network transport between nodes. One TCP connection for each pair of nodes carries the Raft messages of all groups.
 //!
 //! ```text
-//! Host ─ send(envelopes) ─▶ a bounded queue per peer ─▶ frames ─▶ one TCP connection ─▶ frames ─▶ observer
-//!
-//! frame:  | header 16 | meta: heartbeat lists, messages | blocks of entries, encoded as in the log |
-//!           lengths     checksummed with the header       each with its own checksum
+//! engine ─ send(messages) ─▶ a bounded queue per peer ─▶ frames ─▶ one TCP connection ─▶ frames ─▶ the peer's observer
 //! ```
-//! The node with the lower id dials, and messages flow in both directions. If the lower id does not dial, the higher id sends it
-//! its address ([`mod@introduce`]). The *observer* is the engine's callback for received messages and connection events.
+//! The *observer* is the engine's callback for received messages and connection events. A *frame* is a batch of messages, and has
+//! three parts:
+//!
+//! 1. A header of 16 bytes, which holds the lengths of the other parts.
+//! 2. The *meta* part, which holds the messages without their log entries. One checksum covers this part and the header.
+//! 3. The blocks of log entries, encoded as on disk. Each block has its own checksum.
+//!
+//! The node with the lower id dials, and messages flow in both directions. That node may not know its peer's address, so a peer
+//! that is not dialled sends its address over a short-lived connection ([`mod@introduce`]).
 //!
 //! A frame names no sender and no receiver. The [`mod@handshake`] identifies both ends once, so a peer can send messages only as
 //! itself. If the nodes have certificates, these prove the identities ([`credentials`]).
@@ -15,14 +19,14 @@
 //! Snapshot files use separate connections, which the sender dials ([`snapshot`]), so that no heartbeat waits behind a chunk.
 //!
 //! Invariants:
-//! - The appends and forwarded proposals of one group to one peer keep their order. The data of other groups may overtake them
-//!   if they are large, or if they are deferred (briefly delayed to share a frame).
+//! - The appends and forwarded proposals of one group to one peer keep their order. Such a *data* message may be overtaken by the
+//!   data of other groups if it is large, or if it is briefly delayed to share a frame.
 //! - Control messages, such as heartbeats and votes, keep their order and overtake data ([`queue`]).
 //! - A message that cannot be queued or sent is dropped and counted. A sender never blocks.
 //! - No frame exceeds the receiver's limits.
 //! - Bytes from a peer are validated before use, and lengths are checked before memory is allocated.
 //!
-//! [`codec`] and [`snapshot`] use no socket and no TLS, because `tests/simulation/wire` compiles their files for the simulator.
+//! [`codec`] and [`snapshot`] use no socket and no TLS, because the simulator (`tests/simulation/wire`) compiles the same files.
 //!
 //! A good reading order is [`codec`], [`frame`], [`mod@handshake`], [`address`], [`queue`], [`link`],
 //! [`connection`], [`mod@introduce`], [`links`], [`tcp`]; then [`credentials`], [`certificates`], [`secret`], [`stream`],

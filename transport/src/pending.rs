@@ -1,12 +1,16 @@
 //! Limits the incoming connections that are still in their handshake. Each one holds a slot, which a [`Place`] represents.
 //!
 //! A new connection never waits for a slot. If all slots are taken, the source address with the most connections loses its
-//! oldest one. Otherwise: 1. an attacker opens thousands of connections and sends nothing; 2. they hold all slots until they
-//! time out; 3. a restarted peer waits behind them, and its groups lack a member.
+//! oldest one, which is *evicted*. Otherwise:
+//!
+//! 1. An attacker opens thousands of connections, and sends nothing.
+//! 2. These connections hold all slots until they time out.
+//! 3. A restarted peer waits behind them, and its Raft groups lack a member.
 //!
 //! A real peer completes its handshake within a few round trips. To evict it, an attacker must open as many connections in that
 //! time as there are slots, either from the peer's own address or from that many different addresses. To defeat an attack from
-//! many addresses, a few connections from a known peer's address are protected: they are evicted last.
+//! many addresses, a few connections from each *known* address are protected: they are evicted last. An address is known if a peer
+//! has authenticated from it before.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,7 +20,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-/// A known peer's address is protected while it has at most this many pending connections. A real peer opens fewer at once.
+/// A known address is protected while it has at most this many pending connections. A real peer opens fewer at once.
 const PROTECTED_SLOTS: usize = 8;
 
 /// The table of pending handshakes.
@@ -29,11 +33,12 @@ pub struct Pending {
 struct State {
     /// The sequence number of the next connection. The oldest connection has the lowest number.
     next: u64,
+    /// The total number of connections in `waiting`.
     count: usize,
     /// The pending connections of each source address, oldest first. Each has its sequence number and a sender. Dropping the sender
     /// evicts the connection.
     waiting: BTreeMap<IpAddr, VecDeque<(u64, oneshot::Sender<()>)>>,
-    /// The addresses in `waiting` that belong to known peers.
+    /// The known addresses among those in `waiting`.
     known: BTreeSet<IpAddr>,
 }
 
@@ -54,13 +59,14 @@ impl Pending {
         })
     }
 
-    /// Returns a slot for a connection from this address. If the table is full, this evicts a connection.
+    /// Returns a slot for a connection from this address. If the table is full, this evicts a connection. All IPv6 addresses of one
+    /// /64 network count as one address ([`holder`]).
     pub fn admit(self: &Arc<Self>, from: IpAddr) -> Place {
         self.enter(self.state.lock(), holder(from))
     }
 
-    /// Like [`Self::admit`], for an address from which a peer has authenticated before. The address is counted separately from
-    /// its IPv6 network, which an attacker may share.
+    /// Like [`Self::admit`], for a known address. That address is counted separately from its IPv6 network, because an attacker may
+    /// be in the same network.
     pub fn admit_known(self: &Arc<Self>, from: IpAddr) -> Place {
         let mut state = self.state.lock();
         state.known.insert(from.to_canonical());

@@ -1,9 +1,13 @@
-//! The peer URLs of a node that replaces an etcd member. Such a node may have several listeners, each with or without TLS.
+//! Describes a node's listeners for peers, and chooses between TLS and plaintext for its outgoing connections.
 //!
-//! A group's membership stores addresses without a scheme (`http` or `https`). A node therefore tries the scheme of its own
-//! listeners first, and then the other one.
+//! A node that replaces an etcd member has one listener for each of its peer URLs. The URL's *scheme* says whether the listener
+//! uses TLS (`https`) or not (`http`).
 //!
-//! A node dials without TLS only if it has a plaintext listener itself. An attacker thus gains nothing by making TLS fail.
+//! A group's membership stores addresses without a scheme, so a node does not know the scheme of a peer. It tries TLS first if it
+//! has a TLS listener itself, and plaintext first otherwise. If that fails, it tries the other scheme, and remembers what worked.
+//!
+//! A node with certificates dials without TLS only if it has a plaintext listener. Such a node accepts plaintext anyway, so an
+//! attacker gains nothing by making TLS fail.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -24,7 +28,7 @@ const MAX_PEERS: usize = 256;
 pub struct PeerPorts {
     /// Each listening address, and whether it uses TLS. Only a failure to bind the first one is fatal.
     pub listeners: Vec<(PeerAddress, bool)>,
-    /// Each inner list holds alternative addresses of one peer.
+    /// The alternative addresses of peers. All addresses in one inner list lead to the same peer.
     pub aliases: Vec<Vec<PeerAddress>>,
     /// If this is set, no peer is admitted before [`end_isolation`](crate::TcpTransport::end_isolation).
     pub starts_isolated: bool,
@@ -40,8 +44,10 @@ impl PeerPorts {
         self.listeners.iter().any(|(_, has_tls)| !has_tls)
     }
 
-    /// Whether `peer` may be dialled without TLS, which requires a plaintext listener. On a node that also has a TLS listener, a
-    /// plaintext listener on a local address permits this only for local peers.
+    /// Whether `peer` may be dialled without TLS. That requires a plaintext listener on this node.
+    ///
+    /// If the node also has a TLS listener, a plaintext listener on a local address (loopback or a Unix socket) counts only for
+    /// peers with a local address.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
         let mut plain = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
         plain.any(|(own, _)| !self.has_tls() || !is_local(&own.host) || is_local(&peer.host))
@@ -66,7 +72,8 @@ impl PeerPorts {
 #[derive(Default)]
 pub(crate) struct Dialler {
     pub ports: PeerPorts,
-    /// Whether the last connection to a peer had TLS. The key `None` stands for all peers whose id is not known before dialling.
+    /// Whether the last connection to a peer had TLS. An entry is written only when the first scheme has failed and the other one
+    /// has worked. The key `None` stands for all peers whose id is not known before dialling.
     had_tls: Mutex<BTreeMap<Option<NodeId>, bool>>,
 }
 
@@ -78,13 +85,14 @@ impl Dialler {
         credentials: &Credentials,
         connect: impl Fn(Credentials) -> F,
     ) -> Result<T, Error> {
-        // Any peer can announce an address, and must not use that to reach the Unix sockets of other programs.
+        // Any peer can announce an address. It must not be able to make this node connect to another program's Unix socket.
         let is_unix = |address: &PeerAddress| unix_path(&address.host).is_some();
         if is_unix(address) && !self.ports.listeners.iter().any(|(own, _)| is_unix(own)) {
             return Err(Error::Config(
                 "only a node that listens on a Unix socket dials one",
             ));
         }
+        // Only one scheme is possible if this node has no certificates, or if plaintext is not permitted.
         if !matches!(credentials, Credentials::Certificates(_))
             || !self.ports.may_dial_plain(address)
         {
@@ -104,7 +112,7 @@ impl Dialler {
             .copied()
             .unwrap_or(self.ports.has_tls());
         match connect(credentials_for(has_tls)).await {
-            // A listener of the other scheme closes the connection.
+            // A listener of the other scheme accepts the connection and then closes it, so retry after such an I/O error.
             Err(Error::Io(error)) if error.kind() != ErrorKind::ConnectionRefused => {}
             result => return result,
         }

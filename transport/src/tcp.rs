@@ -7,8 +7,10 @@
 //! - An *inquiry* is one request and its response. It may instead open a *tunnel*, which is a byte stream for the application.
 //! - An *introduction* announces the sender's address.
 //!
-//! A cluster may have a *directory*, which is a registry of its nodes and their addresses. A registered node is *enrolled*, and
-//! the list of those nodes is the *roster*.
+//! Received messages and connection events go to the *observer*, which is the engine's callback.
+//!
+//! A cluster may have a *directory*, which is a replicated registry of its nodes and their addresses, and not a directory on disk.
+//! A registered node is *enrolled*. The *roster* is the list of enrolled nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,6 +54,7 @@ pub struct TcpTransport {
     shared: Arc<Shared>,
     /// The bound listeners with their credentials. They move to the accepting tasks when the observer is set.
     listeners: Mutex<Vec<(Bound, Credentials)>>,
+    /// The address of the first listener.
     local: SocketAddr,
 }
 
@@ -68,8 +71,8 @@ struct Shared {
 }
 
 impl TcpTransport {
-    /// Binds the port. The transport begins to accept and dial at [`Transport::set_observer`]. It reads and writes snapshot
-    /// files in the store `snapshots`.
+    /// Binds the port in `config`. The transport begins to accept and dial only when [`Transport::set_observer`] is called. It reads
+    /// and writes snapshot files in the store `snapshots`.
     pub async fn bind(
         config: Config,
         snapshots: Arc<dyn SnapshotStore>,
@@ -88,7 +91,7 @@ impl TcpTransport {
         Self::bind_ports(config, check, PeerPorts::default(), snapshots, runtime).await
     }
 
-    /// Like [`Self::bind_with`], but listens on `ports` if that has any listeners.
+    /// Like [`Self::bind_with`], but listens on the addresses in `ports`. If there are none, it uses the port in `config`.
     #[doc(hidden)]
     pub async fn bind_ports(
         config: Config,
@@ -126,7 +129,7 @@ impl TcpTransport {
         }))
     }
 
-    /// Begins to admit peers; see [`PeerPorts::starts_isolated`].
+    /// Begins to admit peers. A transport that was bound with [`PeerPorts::starts_isolated`] refuses all peers until this call.
     #[doc(hidden)]
     pub fn end_isolation(&self) {
         self.shared
@@ -151,7 +154,7 @@ impl TcpTransport {
         self.local
     }
 
-    /// Returns the client address of each connected peer that has sent one ([`Config::client_address`]).
+    /// Returns the address at which each connected peer serves clients, if the peer has announced one ([`Config::client_address`]).
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
         self.shared.links.client_addresses()
     }
@@ -184,8 +187,8 @@ impl TcpTransport {
         self.shared.common.admission.set_roster(roster);
     }
 
-    /// Sets the addresses that the directory has for the nodes in the roster. They take precedence: an address from a membership
-    /// or from a caller is then only the last resort.
+    /// Sets the addresses that the directory has for the nodes in the roster. A dial tries them before any address that
+    /// comes from a group's membership, or that is passed to a method such as [`Self::inquire`].
     #[doc(hidden)]
     pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         addresses.retain(|_, address| address.is_well_formed());
@@ -306,7 +309,8 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // This node may replace the member that has its id only if no other process with that id runs at the member's address.
+    // A group lists a member with this node's id at `address`. This node may take that member's place, for example after the loss
+    // of its disk, only if no other process with the same id still runs at that address.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_duplicate_ruled_out(
             &self.shared.common,
@@ -316,6 +320,7 @@ impl Transport for TcpTransport {
         )
     }
 
+    // Each connected peer has a counter that changes with every received frame, so that the engine can detect a silent peer.
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         self.shared.links.liveness_counters()
     }
@@ -327,7 +332,7 @@ impl Transport for TcpTransport {
 
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>) {
         let ports = &self.shared.common.admission.dialler.ports;
-        // This sets the addresses at which the peer is dialled, including their configured alternatives.
+        // `name` sets the addresses at which the peer is dialled. `with_aliases` adds their configured alternatives.
         self.shared.links.name(node, ports.with_aliases(addresses));
     }
 
@@ -348,6 +353,7 @@ impl Transport for TcpTransport {
         *self.shared.common.observer.lock() = Some(observer);
         self.shared.links.start();
         let listeners = std::mem::take(&mut *self.listeners.lock());
+        // Only the first call finds listeners, so the background tasks start once.
         if !listeners.is_empty() {
             for (listener, credentials) in listeners {
                 self.shared.links.spawn(accept_forever(
@@ -361,7 +367,7 @@ impl Transport for TcpTransport {
             let shared = Arc::clone(&self.shared);
             let working = async move { shared.snapshots.work().await };
             self.shared.links.spawn(working);
-            // Reload the certificate files periodically, including separate ones for outgoing connections.
+            // The certificate files are reloaded periodically. `dialling` holds separate files for outgoing connections, if any.
             if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
                 for files in certificates.current().dialling.iter().chain([certificates]) {
                     self.shared.links.spawn(Arc::clone(files).renew_forever());
@@ -377,7 +383,9 @@ impl Transport for TcpTransport {
     }
 }
 
-/// Binds the configured listeners, and returns at least one.
+/// Binds the listeners in `ports`, or else the address in `config`. Returns at least one listener, each with its credentials.
+///
+/// A listener without TLS must have a loopback address, unless `config.is_exposed` permits others.
 async fn listen(
     config: &Config,
     ports: &PeerPorts,
@@ -420,14 +428,17 @@ async fn listen(
 }
 
 impl Shared {
-    /// Serves an incoming connection from its hello to its end. `evicted` completes if a newer connection takes this one's
-    /// handshake slot, which cancels the handshake.
+    /// Serves an incoming connection from its hello to its end.
+    ///
+    /// The number of concurrent handshakes is limited. `evicted` completes if this handshake must make room for a newer one, and
+    /// the handshake is then cancelled.
     async fn serve(
         &self,
         hello: impl Future<Output = Result<(Stream, Hello), Error>>,
         from: SocketAddr,
         evicted: impl Future<Output = ()>,
     ) {
+        // The handshake detects a twin by comparing the dialler's process id with that of the node's existing link.
         let connected_process_id = |node| self.links.get(node)?.process();
         let responding = Box::pin(async {
             handshake::respond(hello.await?, &self.common, connected_process_id).await
@@ -468,7 +479,8 @@ impl Shared {
         let sender = (node, peer.incarnation);
         match purpose {
             Purpose::Messages(advertised) => {
-                // A peer of an older version does not announce its address. Only the connection's source address is known then.
+                // The connection is a link. `Reached` is the peer's address, and how it was learned: `Told` if the peer has announced
+                // it. A peer of an earlier release announces none, so `Unknown` holds the connection's source address instead.
                 let (host, port) = (from.ip().to_canonical().to_string(), from.port());
                 let source = Reached::Unknown(PeerAddress { host, port });
                 let reached = advertised.map_or(source, Reached::Told);
@@ -495,7 +507,7 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
     let pending = Pending::new(config.pending_handshakes);
     let mut connections = tokio::task::JoinSet::new();
     loop {
-        while connections.try_join_next().is_some() {}
+        while connections.try_join_next().is_some() {} // removes the finished tasks
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -504,8 +516,8 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
                 continue;
             }
         };
-        // Concurrent handshakes are limited, so each takes a slot. An address from which a peer has authenticated before has a few
-        // protected slots.
+        // Concurrent handshakes are limited, so each takes a slot. If the slots run out, a handshake is evicted, and its
+        // `slot.lost()` completes. A few handshakes from an address at which a peer has authenticated before are evicted last.
         let mut slot = if shared.common.admission.is_known(from.ip()) {
             pending.admit_known(from.ip())
         } else {
@@ -524,14 +536,15 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
 
 /// Keeps a standby connection open to each peer that shares a group with this node, if standbys are enabled.
 ///
-/// A standby is an idle connection that the peer uses when it cannot dial this node, for example because of a firewall. It is then
-/// served like an incoming connection. See [`standby`].
+/// A standby is an idle connection that the peer uses when it cannot dial this node, for example because of a firewall. This node
+/// then serves the standby like an incoming connection. See [`standby`].
 async fn offer_standbys(shared: Arc<Shared>) {
     let (mut tasks, mut peers_with_task) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
+        // The links to the members of this node's groups.
         let named = shared
             .links
             .named()
@@ -540,6 +553,7 @@ async fn offer_standbys(shared: Arc<Shared>) {
             .filter_map(|peer| shared.links.get(peer));
         for link in named.filter(|link| peers_with_task.insert(link.node)) {
             let (shared, peer) = (Arc::clone(&shared), link.node);
+            // Called when the peer sends a hello on the standby. Its source port is given as 0, and its handshake is never evicted.
             let accept = move |stream: Stream, hello| {
                 let (serving, from) = (Arc::clone(&shared), SocketAddr::new(stream.remote, 0));
                 let hello = std::future::ready(Ok((stream, hello)));

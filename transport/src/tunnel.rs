@@ -2,9 +2,9 @@
 //!
 //! A tunnel starts like an [inquiry](crate::inquiry), the transport's exchange of one request and one response:
 //!
-//! 1. The two nodes exchange hellos of kind 4, and authenticate each other as on any other connection.
+//! 1. The two nodes run the handshake of an inquiry, and authenticate each other as on any other connection.
 //! 2. The dialler sends a request header with the reserved length `0xffffffff` and a zero checksum, each a `u32`.
-//! 3. The peer accepts with the byte 1. A version without tunnels refuses that length.
+//! 3. The peer accepts with the byte 1. A peer of an earlier release, which has no tunnels, refuses that length instead.
 //! 4. Bytes flow in both directions, until one side closes, the peer is banned, or its certificate no longer verifies.
 
 use std::net::SocketAddr;
@@ -23,6 +23,7 @@ use crate::stream::Stream;
 
 /// The reserved length that opens a tunnel. It is sent in place of the length of an inquiry's request.
 pub(crate) const OPEN: u32 = u32::MAX;
+/// The byte with which the peer accepts a tunnel.
 const ACCEPTED: u8 = 1;
 /// Bytes that are buffered in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -104,7 +105,7 @@ pub(crate) fn stream_pair() -> (DuplexStream, DuplexStream) {
     duplex(BUFFER_BYTES)
 }
 
-/// Copies bytes in both directions until either side closes.
+/// Copies bytes in both directions between the network `connection` and the in-memory `relay_end`, until either closes.
 pub(crate) async fn relay(
     common: &Common,
     peer: NodeId,

@@ -1,12 +1,16 @@
-//! Verifies certificate chains. It also accepts two kinds of leaf certificate that Go's TLS library accepts and `webpki` rejects.
+//! The `rustls` verifiers of clients' and servers' certificate chains.
+//!
+//! They build on the standard verifiers of `rustls`, which use `webpki`. They also accept two kinds of leaf certificate that Go's TLS
+//! library accepts and `webpki` rejects:
 //!
 //! | leaf | made by |
 //! |---|---|
-//! | X.509 version 1 | `openssl x509 -req` without extensions, before OpenSSL 3.2 |
+//! | X.509 version 1 (accepted only from clients) | `openssl x509 -req` without extensions, before OpenSSL 3.2 |
 //! | `CA:TRUE` | `openssl req -x509`, for example when one self-signed certificate serves as CA, server and client |
 //!
-//! Such a leaf is **normalised**: a copy gets version 3, or `CA:FALSE`, and `webpki` verifies that copy. The issuer's signature is
-//! verified over the original bytes. `webpki` performs all other checks as usual: path, validity, usage, names and revocation.
+//! Such a leaf is **normalised**: a copy of it is changed to version 3 or to `CA:FALSE`, and `webpki` verifies that copy. Only the
+//! issuer's signature is verified over the original bytes. All other checks are the usual ones: path, validity, usage, names and
+//! revocation.
 //!
 //! `webpki` ignores the `pathLenConstraint` and the revocation of a trust anchor, so [`Authorities`] enforces both.
 
@@ -39,7 +43,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use crate::certificates::provider;
 
-/// The methods that the verifiers have in common.
+/// Implements a verifier's methods for handshake signatures, with the standard checks of `rustls`.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(
@@ -76,7 +80,7 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
 
-/// Trust anchors with their path length constraints.
+/// The trusted CAs (trust anchors), each with its path length constraint and its revocation status.
 #[derive(Debug, Clone)]
 pub struct Authorities {
     pub(crate) roots: Arc<RootCertStore>,
@@ -130,8 +134,10 @@ impl Authorities {
         self.roots.roots.iter().zip(&self.details)
     }
 
-    /// Marks each intermediate CA that a list revokes, and the CAs below it. Otherwise: 1. the CA file has a root and its
-    /// intermediate; 2. the root revokes the intermediate; 3. a path ends at the intermediate, and bypasses the root's list.
+    /// Marks each trusted intermediate CA that one of the revocation `lists` revokes, and the CAs below it.
+    ///
+    /// A CA file may hold both a root and its intermediate, which are then both trust anchors. A path can end at the intermediate, and
+    /// `webpki` would never notice that the root has revoked it.
     fn with_revocations(mut self, lists: &[CertRevocationList<'_>]) -> Self {
         while let Some(revoked) = self.next_revoked(lists) {
             self.details[revoked].is_revoked = true;
@@ -155,7 +161,7 @@ impl Authorities {
         })
     }
 
-    /// Checks that the path's trust anchor is not revoked, and allows this many intermediate certificates.
+    /// Checks that the path's trust anchor is not revoked, and that its path length constraint allows the path's intermediates.
     fn check_anchor(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
         let length = path.intermediate_certificates().count();
         let mut valid = self
@@ -200,7 +206,7 @@ pub(crate) fn client_verifiers(
 
 #[derive(Debug)]
 struct ClientVerifier {
-    /// The library's verifier for the same authorities and lists.
+    /// The standard verifier of `rustls`, for the same authorities and revocation lists.
     standard: Arc<dyn ClientCertVerifier>,
     authorities: Authorities,
     lists: Arc<[CertRevocationList<'static>]>,
@@ -270,9 +276,12 @@ pub struct ServerVerifier {
 /// What a server's certificate must identify.
 #[derive(Debug)]
 enum Identity {
+    /// The host that was dialled.
     HostName,
-    /// A node may move to another host, so [`crate::credentials::check_identity`] checks its URI in place of a host name.
-    /// Every node is also a client, so its certificate must pass this client verifier too. That one has the revocation lists.
+    /// A node of the cluster. A node may move to another host, so no host name is checked. [`crate::credentials::check_identity`]
+    /// checks the URI in its certificate instead.
+    ///
+    /// Every node is also a client, so its certificate must pass the enclosed client verifier too, which has the revocation lists.
     Node(Arc<dyn ClientCertVerifier>),
 }
 
@@ -285,6 +294,7 @@ impl ServerVerifier {
         }
     }
 
+    /// Returns a verifier for connections to other nodes: see [`Identity::Node`].
     pub(crate) fn of_nodes(
         roots: Arc<RootCertStore>,
         as_client: Arc<dyn ClientCertVerifier>,
@@ -333,7 +343,7 @@ impl ServerCertVerifier for ServerVerifier {
     verify_signatures!();
 }
 
-/// Returns a certificate with the same key, in a form that `webpki` can parse.
+/// Returns the leaf, normalised if necessary, so that `webpki` can read its public key.
 fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
     Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
 }
@@ -342,17 +352,21 @@ fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
 #[derive(Debug)]
 struct Normalised {
     certificate: CertificateDer<'static>,
-    /// The modified `tbsCertificate`, which the signature does not cover. Empty if the leaf is unchanged.
+    /// The copy's `tbsCertificate` (the part that an issuer signs), which no longer matches the signature. Empty if the leaf needed
+    /// no change.
     body: Vec<u8>,
-    /// The `tbsCertificate` of the original.
+    /// The original's `tbsCertificate`, which the issuer has signed. Empty if the leaf needed no change.
     signed_body: Vec<u8>,
 }
 
 impl Normalised {
-    /// Runs the library's verifier if it can parse the leaf. Returns the leaf if [`Self::verify`] must still check it.
+    /// Runs `standard`, the standard verifier of `rustls`, unless the leaf must be normalised. Returns `None` if the chain is then
+    /// fully verified.
     ///
-    /// That check is needed for a leaf that was normalised. It is also needed for a chain with intermediate certificates,
-    /// because the library does not limit the chain's length, and for every chain while a CA is revoked.
+    /// Returns the leaf if the caller must still check it with [`Self::verify`]. There are three such cases:
+    /// - The leaf was normalised, so `standard` has not run.
+    /// - The chain has intermediate certificates. `standard` ignores the trust anchor's path length constraint.
+    /// - One of the authorities is revoked. `standard` ignores the revocation of a trust anchor.
     fn run_standard_verifier(
         standard: impl FnOnce() -> Result<(), TlsError>,
         leaf: &CertificateDer<'_>,
@@ -474,6 +488,7 @@ impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {
 
 /// Returns a DER value without its tag and length.
 fn contents(value: &[u8]) -> Option<&[u8]> {
+    // A first length byte of 0x80 + n means that n further length bytes follow. A smaller one is the length itself.
     let length_bytes = value.get(1)?.saturating_sub(0x80);
     value.get(2 + usize::from(length_bytes)..)
 }

@@ -1,4 +1,4 @@
-//! Replicated state machines in your own service: thousands of Raft groups over one log.
+//! Replicated state machines in your own service: thousands of Raft groups that share one write-ahead log on each node.
 //!
 //! ```
 //! use multiraft::{InMemory, Node, State};
@@ -25,9 +25,9 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
-//! let node = Node::builder(1, dir).start(InMemory::<Counter>::default()).await?;
-//! node.create(7, [(1, node.address())]).await?; // creates group 7; each listed member must make this call
-//! assert_eq!(node.call(7, "abc").await?, 3); // returns once a majority has stored it and this node has applied it
+//! let node = Node::builder(1, dir).start(InMemory::<Counter>::default()).await?; // starts node 1, with its data in `dir`
+//! node.create(7, [(1, node.address())]).await?; // creates group 7 with node 1; each listed member must make this call
+//! assert_eq!(node.call(7, "abc").await?, 3); // returns once a majority has stored the command and this node has applied it
 //! assert_eq!(node.read(7, |counter| counter.0).await?, 3); // a linearizable read
 //! node.shut_down().await?;
 //! # Ok(())
@@ -38,8 +38,8 @@
 //! the state to learn whether its last command took effect.
 //!
 //! [`State`] is the simple interface: a group's state is in memory, and is saved as a whole. A state machine with its own storage
-//! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. [`Node::host`] gives
-//! access to the rest of the engine, which [`multiraft_engine`] documents.
+//! implements [`StateMachine`] with the types in [`machine`]. The [`testkit`] tests both kinds. [`Node::host`] returns the
+//! underlying engine, whose lower-level interface [`multiraft_engine`] documents.
 #![forbid(unsafe_code)]
 
 mod memory;

@@ -81,7 +81,7 @@ impl<S> InMemory<S> {
         self.read_applied(group, Index::ZERO, inspect).ok()
     }
 
-    /// Calls `inspect` with a group's state. Fails unless the group has applied the entry at `min_applied`.
+    /// Calls `inspect` with a group's state. Fails if that state is missing, has failed, or is older than the entry at `min_applied`.
     pub(crate) fn read_applied<T>(
         &self,
         group: GroupId,
@@ -118,6 +118,7 @@ impl<S: State> InMemory<S> {
 }
 
 impl<S: State> Group<S> {
+    /// Applies one entry, and returns its output if it is a command. After a panic, this call and all later ones fail.
     fn apply(&mut self, entry: &Entry) -> Result<Option<S::Output>, GroupError> {
         let failed = || {
             GroupError::Damaged(format!(
@@ -167,7 +168,8 @@ impl<S: State> StateMachine for InMemory<S> {
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Infallible> {
         let mut outputs = Vec::with_capacity(entries.len());
-        // A run is a sequence of entries of one group. The first loop loads the groups' states into the CPU cache.
+        // A run is a sequence of consecutive entries of one group. The first loop only prefetches each run's state into the CPU
+        // cache. The second loop applies the entries.
         let runs = entries.chunk_by(|one, next| one.0 == next.0);
         let groups = self.groups.lock();
         for group in runs.clone().filter_map(|run| groups.get(&run[0].0)) {

@@ -1,8 +1,8 @@
 //! Tests for your own [`StateMachine`](crate::StateMachine).
 //!
 //! A state machine that violates a rule of the trait can work for weeks, until a restart, a snapshot or a slow node
-//! makes replicas diverge. [`check_state_machine`] tests each rule on a single machine. [`simulate`] runs a whole
-//! cluster with injected faults.
+//! makes replicas diverge. [`check_state_machine`] tests each rule on the state machine alone, without a cluster. [`simulate`] runs
+//! a whole cluster with injected faults.
 
 mod check;
 mod cluster;

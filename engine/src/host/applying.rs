@@ -1,10 +1,11 @@
 //! Passes the committed entries of a shard (an event loop that runs many groups) to the state machine.
 //!
 //! Each shard has an *apply stage* for this work: a task queue with its own thread, so that a slow state machine delays no
-//! heartbeat. One batch of tasks is called a *round*.
+//! heartbeat. The processing of one batch of tasks is called a *round*.
 //!
-//! A short round runs inline, in the shard's loop, as far as the state machine [can apply it without
-//! blocking](StateMachine::try_apply). That happens only while the queue is empty, so tasks keep their order.
+//! A short round runs *inline*, which means in the shard's loop instead of on the stage's thread. It stops at the first entry that
+//! the state machine cannot [apply without blocking](StateMachine::try_apply), and leaves the rest to the thread. A round runs
+//! inline only while the queue is empty, so tasks keep their order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,11 +21,12 @@ use crate::shard::{ApplyTask, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// A round runs inline if it would take at most a tenth of a tick at the speed of the last round.
+/// For a state machine that never blocks ([`StateMachine::applies_inline`]), a round runs inline if it would take at most a tenth
+/// of a tick at the speed of the last round.
 const INLINE_TICK_DIVISOR: u32 = 10;
-/// The maximum bytes of an inline round, however fast the last round was.
+/// The maximum bytes of an inline round for such a state machine, however fast the last round was.
 const MAX_INLINE_BYTES: usize = 1 << 20;
-/// The limits of an inline round if [`StateMachine::applies_inline`] is false, which means that the state machine may block.
+/// The limits of an inline round for a state machine that may block.
 const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
 const MAX_TRY_APPLY_ENTRIES: u64 = 64;
 
@@ -94,13 +96,14 @@ impl<M: StateMachine> ApplyStage<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Queues a shard's tasks for the stage's thread, or returns them if they should run in [`Self::apply_inline`].
+    /// Decides where a shard's tasks run. If they should run inline, returns them for [`Self::apply_inline`]. Otherwise queues
+    /// them for the stage's thread, and returns an empty vector.
     pub(super) fn queue_apply_tasks(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
-                // `Save` captures the state for a snapshot, which needs a snapshot thread that is waiting to write it. If there is
-                // none, the task is dropped. `SnapshotWork::Begin` makes the next free snapshot thread request it again.
+                // `Save` captures the state for a snapshot. It may run only if a snapshot thread is waiting to write that state.
+                // Otherwise the task is dropped, and `SnapshotWork::Begin` makes the next free snapshot thread ask for a new one.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.reserve_waiting_thread(*group) => {
                     if !self.push_snapshot_work(SnapshotWork::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
@@ -130,7 +133,7 @@ impl<M: StateMachine> Inner<M> {
         if is_short && !has_other_work && stage.queued.load(Ordering::Acquire) == 0 {
             return tasks;
         }
-        // A task that only registers a proposal does not wake the thread. It can wait for its entry or for the next tick.
+        // `Await` tasks alone do not wake the thread. They can stay queued until entries follow, or until the next tick.
         let should_wake = entries > 0 || has_other_work;
         stage.queue(tasks, should_wake);
         Vec::new()
@@ -180,7 +183,8 @@ impl<M: StateMachine> Inner<M> {
         let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
-                // Latency tracing: a proposal's `Apply` phase is its wait for this round, and `Store` is the round itself.
+                // Latency tracing: `stamp` records the end of a phase. A proposal's `Apply` phase is its wait for this round, and
+                // its `Store` phase is the round itself.
                 for (client, _) in round
                     .completions
                     .iter()
@@ -194,6 +198,7 @@ impl<M: StateMachine> Inner<M> {
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
+                // The failure is reported like that of the log: `Fenced` means that no further write is possible.
                 self.on_fatal_error(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
                 false
             }
@@ -208,7 +213,8 @@ impl<M: StateMachine> Inner<M> {
     ///
     /// The opposite order could fail as follows:
     /// 1. A client learns that its proposal took effect, and requests a membership change.
-    /// 2. The leader does not know yet that an entry of its term is applied, and refuses the change.
+    /// 2. A leader accepts such a change only after it has applied an entry of its own term.
+    /// 3. The shard does not know yet that the proposal's entry is applied, so the leader refuses the change.
     fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
         let applied_indexes = round.marks;

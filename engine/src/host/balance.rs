@@ -1,4 +1,7 @@
-//! Balances the load of the shards (the event loops that run the groups): a much busier shard moves a group to the least busy one.
+//! Balances the load of a node's shards, which are the event loops that run its groups.
+//!
+//! A shard's *load* is its busy time in thousandths of the elapsed time. If the loads differ enough, the busiest shard moves one
+//! group to the least busy shard.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -61,10 +64,12 @@ impl Balancer {
         let Some((from, to, share)) = plan_move(&loads) else {
             return;
         };
-        // A thread that hangs while it applies entries looks idle, so its shard must not receive a group.
+        // Busy time is recorded only when the work ends, so a shard that hangs while it applies entries looks idle. It must not
+        // receive a group.
         if inner.apply_stages[to as usize].busy_for() >= inner.config.tick {
             return;
         }
+        // `Relieve` makes the source shard move the group whose load is closest to `share`.
         let request = ShardInput::Relieve(to, share);
         if inner.mailboxes[from].push(request).is_err() {
             tracing::debug!("a rebalancing request was dropped: the host is stopping");
@@ -72,8 +77,8 @@ impl Balancer {
     }
 }
 
-/// Returns the source shard, the target shard, and the share of the source's work to move, in thousandths. That share is half
-/// of the difference between their loads. Returns `None` if no move is needed.
+/// Returns the source shard, the target shard, and the share to move, in thousandths of the source's load. Moving that share
+/// would make both loads equal. Returns `None` if no move is needed.
 fn plan_move(loads: &[u64]) -> Option<(usize, u32, u32)> {
     let shards = || loads.iter().copied().zip(0..);
     let (max_load, from) = shards().max_by_key(|&(load, _)| load)?;

@@ -1,4 +1,8 @@
-//! Transfers all of a node's leaderships: for maintenance, before a shutdown, or while its disk is full or stalled.
+//! Transfers ("hands over") the leadership of all groups that a node leads: for maintenance, before a shutdown, or while its disk
+//! is full or stalled.
+//!
+//! A group may have a *preferred leader*. That node normally *requests* the leadership: it asks the current leader for a transfer.
+//! A node that hands over its leaderships must therefore also stop these requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +18,14 @@ use crate::types::{GroupId, NodeId};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The ticks within which a live peer responds to a heartbeat.
 const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
-/// The polls in one attempt to transfer. Each attempt repeats the request, because a leader aborts it after an election timeout.
+/// The polls in one attempt. Each attempt starts the transfers again, because a leader aborts a transfer after an election timeout.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
 /// follower look unreachable.
 const NO_REACHABLE_VOTER: &str = "no other voter with data can be reached";
 
-/// The outcome of transferring ("handing over") all leaderships of a node.
+/// The outcome of handing over all leaderships of a node.
 #[derive(Debug, Default)]
 pub struct HandedOver {
     /// The number of groups that this node has stopped leading.
@@ -31,8 +35,8 @@ pub struct HandedOver {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Requests the leadership of the groups whose preferred leader is this node, for example once its disk has free space again.
-    /// Does nothing after [`Host::drain`]. After a restart, a node makes these requests automatically.
+    /// Makes this node request the leadership of the groups whose preferred leader it is. Call it, for example, when the disk has
+    /// free space again. Does nothing after [`Host::drain`]. After a restart, a node makes these requests automatically.
     pub fn lead_again(&self) {
         let is_drained = self.inner.is_drained.lock();
         if !*is_drained {
@@ -40,7 +44,7 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Stops this node from requesting leaderships until [`Host::lead_again`] is called. It keeps those that it has.
+    /// Stops this node from requesting leaderships until [`Host::lead_again`] is called. This transfers no leadership.
     pub fn give_way(&self) {
         self.inner.broadcast(|| ShardInput::GiveWay);
     }
@@ -75,8 +79,9 @@ impl<M: StateMachine> Host<M> {
         }
         self.give_way(); // otherwise this node would request the leaderships back
         let mut attempt = 0;
+        // The number of groups that this node has stopped leading.
         let mut moved = 0;
-        // The groups that are still led. The value is the reason why no transfer is possible, or `None` during a transfer.
+        // The groups that this node still leads. The value is the reason why no transfer is possible, or `None` during a transfer.
         let mut kept = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls_in_attempt = 0;
@@ -101,7 +106,7 @@ impl<M: StateMachine> Host<M> {
                     let target = transfer_target(status, &is_eligible, attempt);
                     let was_unreachable =
                         previously_kept.get(&status.group) == Some(&Some(NO_REACHABLE_VOTER));
-                    // A transfer is requested at the start of each attempt, and as soon as a voter becomes reachable.
+                    // A transfer is started at the beginning of each attempt, and as soon as a voter becomes reachable.
                     if let Ok(target) = &target
                         && (polls_in_attempt == 0 || was_unreachable)
                     {
@@ -109,7 +114,9 @@ impl<M: StateMachine> Host<M> {
                     }
                     kept.insert(status.group, target.err());
                 }
-                // No transfer is in progress. Confirm that with a full scan, and give unreachable voters one chance to respond.
+                // If every remaining group has a reason to stay, no transfer is in progress. Before returning:
+                // 1. Confirm that with a full scan.
+                // 2. If voters are unreachable, wait once for their heartbeat responses, and scan again.
                 if kept.values().all(Option::is_some) {
                     let has_unreachable_voters = kept
                         .values()
@@ -121,7 +128,7 @@ impl<M: StateMachine> Host<M> {
                         has_waited = true;
                         tokio::time::sleep(self.inner.config.tick * HEARTBEAT_RESPONSE_TICKS).await;
                     }
-                    (still_led, polls_in_attempt) = (Vec::new(), 0);
+                    (still_led, polls_in_attempt) = (Vec::new(), 0); // the next poll is a full scan
                     continue;
                 }
                 polls_in_attempt = (polls_in_attempt + 1) % POLLS_PER_ATTEMPT;
@@ -149,7 +156,8 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
-/// Chooses a group's next leader among the reachable voters with the highest match index. A witness has no data and cannot lead.
+/// Chooses a group's next leader among the reachable and eligible voters with the highest match index, or returns the reason why
+/// there is none. A witness (a member that votes but stores no data) cannot lead, and does not have the role `Voter`.
 ///
 /// The choice rotates with the group id, so that one node does not get all groups. It also rotates with `attempt`, because the
 /// previous target may have failed or refused.

@@ -1,4 +1,6 @@
-//! The host's methods that create, join and leave groups, and that recover a group after the loss of its quorum.
+//! The methods of [`Host`] that create, join and leave groups, and that recover a group after the loss of its quorum.
+//!
+//! Each method sends a request to the group's *shard*, the event loop that runs the group, and waits for the response.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +17,8 @@ use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
 
-/// A guard for a call that waits for this node to join or leave a group. Dropping a group's last guard cancels the operation,
-/// if it is still pending.
+/// A guard that is held while a call waits for this node to join or leave a group. Several calls can wait for the same group.
+/// Dropping the last of their guards sends [`ShardInput::GiveUp`], which cancels the join or leave if it is still pending.
 struct MembershipCall<'a, M: StateMachine> {
     inner: &'a Inner<M>,
     group: GroupId,
@@ -49,12 +51,15 @@ impl<M: StateMachine> Host<M> {
     /// Creates a new group. Every initial member must get the same call. Returns when the group is durable on this node.
     /// A repeated call has no effect while this node is a member, even if the membership has changed since.
     ///
-    /// A node that has lost its data gets a new data directory, with a new random id. The other members notice that this id
-    /// differs from the one that they recorded, so the new replica does not count towards the quorum until it has rejoined.
+    /// A node that has lost its data may repeat the call too, and then starts with an empty replica. Each data directory has a
+    /// random id, which the other members record. They notice that the id has changed, so the empty replica does not count towards
+    /// the quorum until it has rejoined.
     ///
-    /// This protection fails, and committed entries can be lost, if both conditions below hold. A new node id avoids the risk.
-    /// - The nodes that lost their data form a majority together with members that never recorded their old directory ids.
-    /// - That majority elects a leader before any other member reaches it.
+    /// This protection fails, and committed entries can be lost, if both of these conditions hold:
+    /// - The nodes that lost their data form a majority, alone or with members that never recorded the ids of the lost directories.
+    /// - That majority elects a leader before any other member contacts it.
+    ///
+    /// To avoid this risk, give a node that has lost its data a new node id.
     pub async fn bootstrap(
         &self,
         group: GroupId,
@@ -88,8 +93,8 @@ impl<M: StateMachine> Host<M> {
     /// The request goes to the other nodes in `membership`, and one reachable member is enough. The replica starts as a
     /// learner, and a future voter is promoted when it has caught up (thesis §4.2.1).
     ///
-    /// Dropping the future cancels the join. A replica that no leader has contacted is deleted, and one that is already a
-    /// member continues to catch up. Another call resumes the join.
+    /// Dropping the future cancels the join. If no leader has contacted the replica yet, it is deleted. If it is already a
+    /// member, it stays and continues to catch up. Another call resumes the join.
     ///
     /// # Errors
     /// See [`JoinError`]. The call waits for as long as no member is reachable, so wrap it in a timeout.
@@ -122,7 +127,8 @@ impl<M: StateMachine> Host<M> {
         refused
     }
 
-    /// Sends each shard (event loop) the requests for all its groups together, so that it handles them with one log write.
+    /// Sends one request for each group, and returns the channels for the responses. Each shard gets the requests for all its
+    /// groups together, so that it handles them with one log write.
     fn call_shards<T: Send + 'static>(
         &self,
         groups: Vec<(GroupId, Membership)>,
@@ -161,8 +167,10 @@ impl<M: StateMachine> Host<M> {
     /// are removed.
     ///
     /// Entries that only the removed members had are lost, even if they were acknowledged. Those members must not return with
-    /// their old data. `seen` is the replica's state from [`Host::status`] on which the operator based the decision to recover.
-    /// `docs/operations/recovery.md#a-group-has-no-quorum` describes the procedure.
+    /// their old data. `docs/operations/recovery.md#a-group-has-no-quorum` describes the procedure.
+    ///
+    /// `seen` holds this replica's membership index and last log entry, as the operator saw them in [`Host::status`] when deciding
+    /// to recover.
     ///
     /// Returns when the recovery has started; the group's status shows its progress. The recovery needs the vote of every
     /// survivor. If one refuses or does not respond, the recovery ends, and the node logs an error.

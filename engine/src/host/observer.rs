@@ -1,5 +1,7 @@
-//! The host's callbacks for the log and the transport. They turn notifications and messages into inputs for the shards, which are
-//! the event loops that run the groups.
+//! The callbacks that the log and the transport call on the host, which runs all Raft groups of a node.
+//!
+//! The groups are divided among event loops, called *shards*. The callbacks turn notifications and messages into inputs, and put
+//! those into the shards' queues (*mailboxes*).
 
 use std::sync::{Weak, mpsc};
 use std::time::Duration;
@@ -15,9 +17,9 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, NodeId};
 
-/// How long an incoming snapshot waits for its shard's permission. After a timeout, the leader offers the snapshot again.
+/// How long `admits_snapshot` waits for the shard's response. After a timeout it refuses, and the leader offers the snapshot again.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum messages of a received batch that the receiving thread handles itself. The shards' threads handle a larger batch.
+/// The largest batch of received messages that the transport's thread handles itself. The shards' threads handle a larger batch.
 const MAX_INLINE_MESSAGES: usize = 32;
 
 /// Forwards the notifications of the log and the transport to the shards' mailboxes. The reference to the host is weak, because the
@@ -27,7 +29,7 @@ pub(super) struct Observer<M: StateMachine> {
 }
 
 impl<M: StateMachine> Observer<M> {
-    /// Pushes an input to a group's shard. `what` describes the input in a debug message if the host is stopping.
+    /// Pushes an input to a group's shard. If the host is stopping, the input is dropped, and a debug message names it as `what`.
     fn push(&self, group: GroupId, input: ShardInput<Proposal<M>, Read>, what: &str) {
         if let Some(inner) = self.host.upgrade()
             && inner.push(group, input).is_err()
@@ -48,7 +50,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
         }
     }
 
-    /// Like `on_durable`. If the shard is idle, the calling thread also runs its loop, which saves a thread wake-up.
+    /// Like `on_durable`. If the shard is idle, the calling thread also runs the shard's loop, which saves a thread wake-up.
     fn run_durable(&self, shard: u32, ticket: u64) {
         let shard_id = shard as usize;
         if let Some(inner) = self
@@ -60,18 +62,20 @@ impl<M: StateMachine> LogObserver for Observer<M> {
         }
     }
 
-    /// Stops the node from serving, because its log has failed.
+    /// Stops the node from serving, because a write or sync has failed, and the log will make nothing durable any more.
     fn on_fenced(&self, error: &LogError) {
         if let Some(inner) = self.host.upgrade() {
             inner.on_fatal_error(error);
         }
     }
 
+    /// Tells the group that the log has freed the disk space of its entries up to `index`.
     fn on_reclaimed(&self, group: GroupId, index: Index) {
         let input = ShardInput::Reclaimed(group, index);
         self.push(group, input, "a report of reclaimed log space");
     }
 
+    /// Tells the group that the log cannot read some of its entries. `index` is the last of them.
     fn on_unreadable(&self, group: GroupId, index: Index) {
         let input = ShardInput::Unreadable(group, index);
         self.push(group, input, "a report of unreadable entries");
@@ -105,8 +109,10 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Puts messages into a shard's mailbox. If it is full, they are dropped. A message that wakes an idle replica is never resent,
-    /// so it is instead set aside until the shard's next tick.
+    /// Puts messages into a shard's mailbox, or drops them if the mailbox is full.
+    ///
+    /// The exception is a *wake-up*, which restarts the timers that an idle replica has paused. Its sender never repeats it, so it
+    /// is set aside until the shard's next tick instead of being dropped.
     fn push_messages(&self, shard_id: usize, envelopes: Vec<Envelope>) {
         let limit = Weight {
             count: self.config.inbox_messages,
@@ -172,9 +178,10 @@ impl<M: StateMachine> TransportObserver for Observer<M> {
         self.push(transfer.group, input, "the progress of a snapshot transfer");
     }
 
-    /// Admits a snapshot only from a member or from the replica's leader. Otherwise:
+    /// Whether the transport may store a snapshot that `from` offers. The sender must be a member, or the leader of the local
+    /// replica. Without this check:
     ///
-    /// 1. A non-member stores a file under the index and term of a real entry.
+    /// 1. A non-member sends a file with the index and term of a real entry, and this node stores it.
     /// 2. The replica ignores the sender's message, but the file stays.
     /// 3. A restart restores the state from that file.
     fn admits_snapshot(&self, group: GroupId, from: NodeId) -> bool {

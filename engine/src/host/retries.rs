@@ -38,7 +38,7 @@ impl<M: StateMachine> Host<M> {
         self.propose_timed(group, command, timeout, None).await
     }
 
-    /// Like [`Host::propose_within`], and records in `timeline` where the proposal has spent its time.
+    /// Like [`Host::propose_within`], with latency tracing: `timeline`, if given, records where the proposal has spent its time.
     pub async fn propose_timed(
         &self,
         group: GroupId,
@@ -64,7 +64,7 @@ impl<M: StateMachine> Host<M> {
     /// Like [`Host::read_index`], with a timeout. The request is retried during elections and leadership transfers.
     ///
     /// # Errors
-    /// Those of [`Host::read_index`], and [`ReadError::Lost`] if the timeout expires.
+    /// Those of [`Host::read_index`], and [`ReadError::Lost`] (no leader has confirmed the read in time) if the timeout expires.
     pub async fn read_index_within(
         &self,
         group: GroupId,

@@ -1,15 +1,16 @@
-//! Schedules the work of the snapshot threads.
+//! Schedules the work of the snapshot threads, which write, restore, verify and delete the snapshots of all groups of a node.
 //!
 //! A snapshot is written from a *view*, which is a point-in-time copy of a group's state:
 //!
-//! 1. The group's shard (its event loop) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
+//! 1. The group's shard (the event loop that runs it) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
 //! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
-//! 3. The shard has the view taken between two applied entries, and the waiting thread writes it.
+//! 3. The shard *reserves* the waiting thread, and sends one task to the worker that applies the group's entries.
+//! 4. That worker takes the view between two entries, and passes it to the waiting thread, which writes it.
 //!
-//! The view is taken this late because it can keep old data of all groups in memory. If it waited in the queue:
+//! The view is taken this late because it can keep old data of all groups in memory. If views were taken in step 1:
 //!
 //! 1. The snapshots of thousands of groups are due at once.
-//! 2. The last view waits for minutes.
+//! 2. The last view waits in the queue for minutes.
 //! 3. Everything that any group writes meanwhile stays in memory.
 
 mod small;
@@ -42,7 +43,8 @@ impl SnapshotWork {
         match self {
             // `Keep` flushes a state machine that stores its own state. It stands in for a snapshot, so it has the same priority.
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
-            // All other tasks overtake what may be thousands of snapshots, because a joining or leaving group may wait for them.
+            // A joining or leaving replica may wait for any other task, so such a task overtakes the queued snapshots. There may
+            // be thousands of those.
             Self::Task(_) => queue.push_urgent(self).is_ok(),
         }
     }
@@ -50,7 +52,7 @@ impl SnapshotWork {
 
 /// A snapshot thread's pending request for the view of a group.
 struct ViewRequest {
-    /// Whether a task that takes the view for this request has been queued.
+    /// Whether the shard has reserved the thread (step 3), so that a view is already on its way.
     is_reserved: bool,
     /// Delivers `SnapshotTask::Save` with the view, or `Skip` or `Postpone` if no view was taken.
     reply: mpsc::Sender<SnapshotTask>,
@@ -58,9 +60,10 @@ struct ViewRequest {
 
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
-    /// Work that has not yet been classified by the size of its group. Small groups have their own threads (`small.rs`).
+    /// Work whose group's size has not been checked yet. `small.rs` runs the work of small groups on separate threads, and moves
+    /// the rest to `large`.
     unclassified: TaskQueue<SnapshotWork>,
-    /// Work for the regular snapshot threads.
+    /// The work of all groups that are not small, for the regular snapshot threads.
     large: TaskQueue<SnapshotWork>,
     /// The pending request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
@@ -75,8 +78,8 @@ impl SnapshotQueues {
         }
     }
 
-    /// Reserves the thread that is waiting for the group's view. Returns false if there is none, or if it is already reserved. The
-    /// caller must then queue [`SnapshotWork::Begin`] instead of taking a view.
+    /// Reserves the thread that is waiting for the group's view. Returns false if no thread waits, or if it is already reserved.
+    /// After false, the caller must queue [`SnapshotWork::Begin`] instead of taking a view.
     pub fn reserve_waiting_thread(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
@@ -108,7 +111,7 @@ impl<M: StateMachine> Inner<M> {
             SnapshotWork::Begin(group) => self.begin_save(group),
         };
         let Some(task) = task else {
-            return; // stopping
+            return; // the host is stopping
         };
         let group = task.group();
         match task.run(&*self.parts.machine, &*self.parts.snapshots) {
@@ -122,12 +125,13 @@ impl<M: StateMachine> Inner<M> {
             }
             Err(error) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
+                // The failure is reported like that of the log: `Fenced` means that no further write is possible.
                 self.on_fatal_error(&LogError::Fenced(Arc::new(io::Error::other(error))));
             }
         }
     }
 
-    /// Requests a group's view, and waits for it. Returns `None` if the host is stopping.
+    /// Asks the shard for a group's view, and waits for the task that answers the request. Returns `None` if the host is stopping.
     fn begin_save(&self, group: GroupId) -> Option<SnapshotTask> {
         self.parts.machine.prepare_snapshot(group);
         let (reply, view) = mpsc::channel();
@@ -154,7 +158,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Passes a task to the thread that requested it, or else queues it. Returns false if the host is stopping.
+    /// Passes a task that answers a request for a view to the waiting thread, and queues any other task. Returns false if the
+    /// host is stopping.
     pub(super) fn push_snapshot_task(&self, task: SnapshotTask) -> bool {
         let request = match &task {
             SnapshotTask::Save(group, ..)

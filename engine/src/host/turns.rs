@@ -2,8 +2,10 @@
 //! shard's mailbox, and executes their effects.
 //!
 //! Turns normally run on the shard's own thread. While that thread sleeps, a caller with a small input may *borrow* the shard and
-//! run the turn itself, which saves a thread wake-up. Ticks, rare kinds of input and large batches are left to the shard's thread.
-//! So are all inputs under load, because they then form batches in the mailbox.
+//! run the turn itself, which saves a thread wake-up. Such a caller is a *borrower*.
+//!
+//! Ticks, rare kinds of input and large batches are left to the shard's thread. Under load, all inputs are left to that thread,
+//! so that they form batches in the mailbox. The load is measured in *calls*: clients' proposals and reads that await a response.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,14 +25,16 @@ use crate::state_machine::StateMachine;
 use crate::traits::Unsent;
 use crate::types::GroupId;
 
-/// The maximum number of turns that a borrower (a caller that has borrowed the shard) runs.
+/// The maximum number of turns that a borrower runs.
 const MAX_BORROWED_TURNS: usize = 6;
 /// The maximum work in a borrower's turn. Each message or other input counts as one unit, and so does each KiB of payload.
 const MAX_BORROWED_WORK: usize = 64;
 /// With more client calls than this in flight, the shard is not borrowed: batching saves more than the thread handoff costs.
 const MAX_CALLS_TO_BORROW: usize = 4;
-/// With more calls than this in flight, the shard counts as busy until its next tick, and is not borrowed. The count alone is not
-/// enough: it drops briefly when the calls of one batch finish together, and the next calls would then each borrow the shard.
+/// With more calls than this in flight, the shard counts as busy until its next tick, and is not borrowed.
+///
+/// `MAX_CALLS_TO_BORROW` alone is not enough. The number of calls drops briefly when the calls of one batch finish together, and
+/// the next calls would then each borrow the shard.
 const BUSY_CALLS: usize = 12;
 
 type Input<M> = ShardInput<Proposal<M>, Read>;
@@ -44,14 +48,15 @@ pub(super) struct ShardRunner<M: StateMachine> {
     calls: AtomicUsize,
     /// Whether `BUSY_CALLS` was exceeded since the last tick.
     is_busy: AtomicBool,
-    /// The messages that wake idle replicas and did not fit into the full mailbox.
+    /// The wake-up messages that did not fit into the full mailbox. The replicas of an idle group suspend their timers, and such a
+    /// message restarts them.
     pub wake_ups: WakeUps,
 }
 
 /// A running shard, and the state that is carried from one turn to the next.
 struct RunningShard<M: StateMachine> {
     shard: Shard<Proposal<M>, Read>,
-    /// The appends that the transport dropped in the last turn.
+    /// The outgoing `AppendEntries` messages that the transport dropped in the last turn.
     unsent: Vec<Unsent>,
     /// The latency records of the shard's proposals.
     timelines: Timelines,
@@ -126,14 +131,14 @@ impl<M: StateMachine> Inner<M> {
                 inputs.push(ShardInput::Tick);
                 inputs.shrink_to(IDLE_ITEMS);
                 self.on_tick(shard_id, running, &mut stall);
-                // A pause of any length counts as one tick, so that a suspended process does not start elections when it resumes.
-                // Two ticks are never less than a period apart, because a follower measures its leader's lease in ticks.
+                // Missed ticks are not made up for, so that a suspended process does not start elections when it resumes.
+                // Two ticks are also never less than `config.tick` apart, because a follower measures its leader's lease in ticks.
                 next_tick = now + self.config.tick;
             }
             let wants_turn = self.turn(shard_id, running, &mut inputs, now);
             drop(guard);
-            // The mailbox is drained even if the shard wants another turn. Otherwise one group that always wants another turn
-            // would starve all others.
+            // If the shard wants another turn, the thread does not wait for inputs, but it still takes those that have arrived.
+            // Otherwise one group that always has more work would starve all others.
             let is_mailbox_open = if wants_turn {
                 mailbox.take_at_once(&mut inputs)
             } else {
@@ -153,7 +158,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Does the host's periodic work for one shard: queued tasks, the detection of stalls, and freeing unused memory.
+    /// Does the periodic work for one shard: runs the tasks that wait for a tick, detects silent peers and a stalled disk, and
+    /// frees unused memory.
     fn on_tick(&self, shard_id: usize, running: &mut RunningShard<M>, stall: &mut StallState) {
         for task in std::mem::take(&mut *self.tick_tasks[shard_id].lock()) {
             match task {
@@ -166,7 +172,7 @@ impl<M: StateMachine> Inner<M> {
             }
         }
         // Retry the wake-up messages that did not fit into the mailbox. They queue behind its other messages, so that a wake-up
-        // does not overtake an earlier request to go idle.
+        // does not overtake an earlier message that tells the replica to suspend its timers.
         let wake_ups = self.runners[shard_id].wake_ups.take();
         if !wake_ups.is_empty()
             && self.mailboxes[shard_id]
@@ -183,7 +189,7 @@ impl<M: StateMachine> Inner<M> {
             .store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
-        // Mailbox maintenance: wake the thread for items that were queued without a wake-up, and free unused memory.
+        // Some items are queued without notifying the mailbox's thread. The maintenance notifies it, and frees unused memory.
         self.mailboxes[shard_id].run_maintenance();
         self.apply_stages[shard_id].mailbox.run_maintenance();
     }
@@ -218,7 +224,8 @@ impl<M: StateMachine> Inner<M> {
         wants_turn
     }
 
-    /// Makes a client's request, and waits for its response. The call is counted meanwhile, to detect that the shard is busy.
+    /// Runs a client's call, and counts it as in flight meanwhile. `request` must put the call's input into the shard's mailbox,
+    /// and return the future of the response.
     pub(super) async fn run_client_call<F: Future>(
         &self,
         group: GroupId,
@@ -234,9 +241,10 @@ impl<M: StateMachine> Inner<M> {
         self.push_and_run(shard_id, request).await
     }
 
-    /// Calls `push`, which gives the shard an input, and then runs the shard on this thread if it is idle. The caller must not
-    /// hold a lock that a turn may take.
+    /// Calls `push`, which puts an input into the shard's mailbox. If the shard can be borrowed, its turns then run on this thread.
+    /// The caller must not hold a lock that a turn may take.
     pub(super) fn push_and_run<T>(&self, shard_id: usize, push: impl FnOnce() -> T) -> T {
+        // The shard is borrowed before the push, so that the push does not wake the shard's thread.
         let is_borrowed = self.parts.machine.runs_on_any_thread()
             && self.runners[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
             && !self.runners[shard_id].is_busy()

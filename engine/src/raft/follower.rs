@@ -3,6 +3,9 @@
 //! An append names the index and term of the entry that precedes it. The follower accepts it only if its own log has that entry.
 //! By induction, the two logs are then identical up to the end of the append (the Log Matching Property). After a rejection,
 //! the leader retries from an earlier index.
+//!
+//! The entries of an append come in *blocks*, which are runs of consecutive entries of one term. The replica's *state* is the data
+//! of its state machine.
 
 use super::message::AppendResponse;
 use super::read_index::ReadMode;
@@ -26,13 +29,14 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // A joining replica is new to the group. It has no log yet, and must start from a snapshot.
+            // A joining replica is new to the group. It has no log yet, and must start from a snapshot. It only
+            // notes how far the leader has committed.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
         }
         if self.log.is_contradicted((prev_index, prev_term), blocks) {
-            self.on_diverged_log(from); // the sender's log belongs to a diverged copy of the group
+            self.on_diverged_log(from); // the append contradicts a committed entry, so the group has split into two histories
             return;
         }
         if prev_index < self.log.commit() {
@@ -44,8 +48,8 @@ impl Group {
             self.reject_append(from, prev_index, prev_term);
             return;
         }
-        // A replica with a full disk refuses entries. One that is only overloaded accepts them, because the leader would just send
-        // them again.
+        // A replica with a full disk refuses the entries, but still takes the commit index. A replica that is only overloaded accepts
+        // the entries, because the leader would just send them again.
         let has_space = self.driver.log_space != Room::Full || has_only_control_entries(blocks);
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
@@ -57,11 +61,15 @@ impl Group {
             }
         }
         let last = blocks.last().map_or(prev_index, Block::last);
+        // `self.matched` holds the leader's term and the last index of the latest matching append.
         let previous_match = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
         let has_new_commit = self.log.commit_to(commit.min(last));
         if has_new_commit && has_space && blocks.is_empty() && previous_match == self.matched {
-            return; // only the commit index is new, and a leader that lacks the acknowledgement probes again
+            // Only the commit index is new, so no response is needed. If the earlier acknowledgement was lost, the leader probes again.
+            return;
         }
+        // A replica without state does not acknowledge a configuration change that removes the last voter with state, because no
+        // leader could send it a snapshot afterwards.
         if self.would_remove_last_voter_with_state(last) {
             return; // the replica requests a snapshot at the next heartbeat
         }
@@ -90,6 +98,7 @@ impl Group {
     /// Whether the blocks follow `prev_index` without a gap, in terms that never decrease and do not exceed the current term.
     fn is_well_formed(&self, prev_index: Index, prev_term: Term, blocks: &[Block]) -> bool {
         let (mut last_index, mut last_term) = (prev_index, prev_term);
+        // The bound on `prev_index` keeps the index arithmetic from overflowing.
         let is_contiguous = prev_index.0 < u64::MAX / 2
             && blocks.iter().all(|block| {
                 let is_next = block.first() == last_index.next() && block.term() >= last_term;
@@ -121,6 +130,8 @@ impl Group {
     }
 
     /// Handles a heartbeat: resets the election timer, advances the commit index, and responds.
+    ///
+    /// The response repeats `read_round`, by which the leader confirms its leadership for the reads that wait for that round.
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, read_round: u64) {
         if !self.follow(from) {
             return;
@@ -128,9 +139,11 @@ impl Group {
         self.lifecycle.record_leader_index_if_joining(Index::ZERO); // zero records only that a leader has made contact
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
+        // The leader's match index may describe a lost log. Acknowledging a lower index makes the leader send an append, which
+        // establishes how far this log matches.
         if commit > commit_limit && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
-            self.acknowledge_up_to(from, last); // the leader sees an index below its match index, and responds with an append
+            self.acknowledge_up_to(from, last);
         }
         if commit > self.log.last() && !self.is_joining() {
             // The leader believes that this log is longer, so the disk may have been restored from an older copy. A delayed
@@ -149,8 +162,9 @@ impl Group {
     /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With read leases, the response is also a promise not to vote for an election timeout. After a restart, a replica keeps that
-    /// promise only if it finds a stored term. A replica without durable entries therefore responds after its writes are durable.
+    /// With read leases (any read mode but `Index`), the response is also a promise to grant no vote during the next election timeout.
+    /// After a restart, a replica keeps that promise only if it finds a stored term. A replica without durable entries may not have
+    /// stored its term yet, so it responds only after its pending writes are durable.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -182,8 +196,9 @@ impl Group {
         self.election.is_leader_down = false;
         self.election.elapsed = 0;
         self.election.leaderless_ticks = 0;
-        self.quiescence.leader = None;
-        // The replica copies the leader's record of which leaders wrote the log. Peers compare it to detect diverged logs.
+        self.quiescence.leader = None; // the leader has resumed its messages, if it had paused them for an idle group
+        // The replica copies the leader's list of which leaders have written the log. Replicas compare these lists to detect that
+        // their logs have diverged.
         self.adopt_history(from);
         true
     }

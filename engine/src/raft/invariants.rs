@@ -1,4 +1,4 @@
-//! The invariants of one replica, which hold between any two steps. The simulator checks them after each step.
+//! The invariants of one Raft replica, which hold between any two calls of [`Group::step`]. The simulator checks them after each call.
 
 use super::progress::ProgressState;
 use super::{Group, Role};
@@ -10,7 +10,9 @@ impl Group {
         let (log, term) = (&self.log, self.hard_state.term);
         let leads = matches!(self.role, Role::Leader(_));
         let has_campaigned = leads || matches!(self.role, Role::Candidate(_));
+        // `applying` is the last entry that was queued for the state machine.
         let indexes = [log.applied(), log.applying(), log.commit(), log.last()];
+        // `writes.hard_state` has the term and the vote that were last submitted to the disk.
         let keeps_vote =
             self.writes.hard_state.vote.is_none() || self.writes.hard_state.vote == self.vote();
         let mut members = self.membership.members.iter();
@@ -21,11 +23,12 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
+                // A configuration change is applied ("followed") only if it is committed, or is already part of the membership.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
             (
-                // A replica that has lost records on its disk may have lost its term too.
+                // A quarantined replica may have lost records on its disk, including its term.
                 log.last_term() <= term || self.is_quarantined(),
                 "no entry has a future term",
             ),
@@ -61,7 +64,8 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
-                // A replica is not counted as a member if the group knows its node with another data directory, as after a wipe.
+                // A replica does not count as a member while it is joining. It does not count either if the group has recorded
+                // another data directory (incarnation) for its node, as happens after a disk is wiped.
                 !has_campaigned
                     || (!self.is_joining() && self.report_of_other_incarnation().is_none()),
                 "only a counted member campaigns",
@@ -80,6 +84,7 @@ impl Group {
                 "match <= last, and match < next outside a snapshot",
             ),
             (
+                // `membership` lists the members with their roles. `configuration` has the sets of ids that are derived from it.
                 members.all(|(id, member)| {
                     member.role.votes() == self.configuration.voters.contains(id)
                 }),

@@ -1,6 +1,7 @@
 //! The settings of the Raft core: timeouts, size limits and optional behaviour.
 //!
-//! Times are in ticks of the caller's clock. A *block* is a run of consecutive entries that is stored and sent as a unit.
+//! Times are in ticks of the caller's clock. A *block* is a run of consecutive entries that is stored and sent as a unit. "Raft §"
+//! refers to the Raft paper, and "thesis §" to Ongaro's dissertation.
 
 use super::log::ApplyRule;
 use super::progress::Window;
@@ -15,9 +16,10 @@ pub struct Limits {
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
     /// Ticks for which an idle group may pause its heartbeats (quiescence). The followers suspend their election timers for this
-    /// long, and the leader is silent for three quarters of that time. Zero disables it. See [`super::extensions::quiescence`].
+    /// long, and the leader is silent for three quarters of that time. Zero disables quiescence.
+    /// See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
-    /// Ticks after which a leader steps down if a write has not finished. The value should exceed the time of a slow sync.
+    /// Ticks after which a leader steps down if a disk write has not finished. The value should exceed the time of a slow sync.
     pub stuck_disk_ticks: u32,
     /// Whether a pre-vote precedes each election (thesis §9.6).
     pub pre_vote: bool,
@@ -31,7 +33,7 @@ pub struct Limits {
     pub append_bytes: usize,
     /// The maximum size of one proposal. It must be far below the maximum size of a block.
     pub proposal_bytes: usize,
-    /// The total size of unapplied proposals above which a leader refuses more.
+    /// The total size of unapplied proposals above which a leader refuses more. Committed proposals count until they are applied.
     pub uncommitted_bytes: usize,
     /// The size of the cache of recent blocks. The cache exceeds it to keep blocks that are not yet durable, or not yet queued for
     /// the state machine.
@@ -40,7 +42,8 @@ pub struct Limits {
     pub apply_bytes: usize,
     /// When a follower learns of a new commit index.
     pub commit_notice: CommitNotice,
-    /// When committed entries may be applied. The engine itself always uses [`ApplyRule::Durable`].
+    /// When committed entries may be applied. Only a direct caller of the Raft core can choose this: the engine's event loops
+    /// always use [`ApplyRule::Durable`].
     pub apply_rule: ApplyRule,
     /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,
@@ -86,13 +89,13 @@ impl Default for Limits {
     }
 }
 
-/// The behaviour of a leader that applies a change which removes its vote.
+/// The behaviour of a leader that applies a configuration change in which it is no longer a voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnRemoval {
     /// The leader steps down (Raft §6).
     #[default]
     StepDown,
-    /// The leader continues without a vote until another one is elected (thesis §4.2.2).
+    /// The leader continues without a vote until another leader is elected (thesis §4.2.2).
     LeadOn,
 }
 
@@ -112,7 +115,7 @@ pub enum Joins {
     /// Every node of the cluster that asks.
     #[default]
     Open,
-    /// Only a node that a member has added by a configuration change, usually as a learner. A replica that has lost its
-    /// log leaves the group first, so it has to be added again.
+    /// Only a node that a member has added by a configuration change, usually as a learner. A replica that has lost its log
+    /// recovers by leaving the group and joining again, so a member has to add that node again too.
     Invited,
 }

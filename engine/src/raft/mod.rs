@@ -32,6 +32,14 @@
 //!
 //! A first reading can skip all calls into the extensions. The remaining files are for reference: `limits.rs` has the settings,
 //! `message.rs` the public form of the messages, `invariants.rs` the simulator's checks, and `scenarios.rs` the test controls.
+//!
+//! # Vocabulary of the extensions
+//!
+//! - A **witness** is a member that votes but stores no data.
+//! - A **joining** replica is new to a running group, and waits for the leader's snapshot. It first asks the group for a recent
+//!   commit index, its **barrier**, which that snapshot must cover.
+//! - A **quarantined** replica may have lost votes or entries on its disk. It takes no part in Raft until it has rejoined.
+//! - Each group has a **preferred leader**, which its id selects. This spreads the leaders of many groups over the nodes.
 
 #[cfg_attr(doc, doc(hidden))]
 pub mod candidate;
@@ -99,7 +107,7 @@ use crate::small_queue::SmallQueue;
 use crate::traits::{Room, StoredGroup};
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
-/// The election timeout after a restart on the node that should preferably lead. It gives the peers just enough time to start.
+/// The preferred leader's first election timeout after a restart. It gives the peers just enough time to start.
 const RESTART_ELECTION_TICKS: std::ops::Range<u32> = 3..6;
 
 /// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
@@ -132,7 +140,8 @@ pub struct Group {
     limits: Arc<Limits>,
 
     // The state of the paper's Figure 2
-    /// The term never falls, and the vote changes only with the term. The current commit index is in `log`.
+    /// The term and the vote. The term never falls, and a vote that was cast changes only with the term. The commit index in here
+    /// may lag: the current one is in `log`.
     hard_state: HardState,
     /// The last entry's term never exceeds the current term, unless the disk has lost the stored term.
     log: RaftLog,
@@ -145,9 +154,9 @@ pub struct Group {
     // Membership (thesis ch. 4)
     /// The members after the last applied change. A change in the log has no effect until it is applied.
     membership: Arc<Membership>,
-    /// The quorum sets of `membership`.
+    /// The sets of voters, learners and witnesses, derived from `membership`.
     configuration: Arc<Configuration>,
-    /// Whether the replica is a witness, which votes and stores no data. A removed replica keeps its last value.
+    /// Whether the replica is a witness. The value stays when the replica is removed from the group.
     is_witness: bool,
     /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
     /// equals `membership.index`.
@@ -161,13 +170,13 @@ pub struct Group {
     rng: SmallRng,
     /// The consecutive reads of the log that have failed.
     failed_reads: u32,
-    /// The size of the last queued [`Rpc::Propose`], to which further proposals are added.
+    /// A follower forwards proposals to the leader in batches. This is the size of the last queued batch ([`Rpc::Propose`]).
     forwarded_bytes: usize,
     /// The effects of the steps since the last [`Group::take_effects`]. An idle group allocates none.
     effects: Option<Box<Effects>>,
 
     // Extensions
-    /// The state of joining and leaving. A replica whose disk may have lost votes or entries is *quarantined* until it rejoins.
+    /// The state of joining, leaving and quarantine.
     lifecycle: Lifecycle,
     /// The data that detects a diverged copy of the group, such as one that was bootstrapped twice.
     history: History,
@@ -175,14 +184,14 @@ pub struct Group {
     quiescence: Quiescence,
     /// The version of the state machine's commands that this node supports.
     format: NodeFormat,
-    /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask for
-    /// the leadership.
+    /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask to get
+    /// the leadership back, even as the preferred leader.
     transferred_away_in: Term,
     /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
     membership_request_elapsed: u32,
-    /// Whether the replica was created by this process as an initial member with an empty log. Its disk may have been wiped.
+    /// Whether the replica started as an initial member with an empty log. Either the group is new, or this node's disk was wiped.
     is_new_initial_member: bool,
-    /// See [`Self::expect_blank_voters`].
+    /// A test control: see [`Self::expect_blank_voters`].
     #[cfg(feature = "scenarios")]
     has_blank_voters: bool,
 }
@@ -201,8 +210,12 @@ struct Driver {
 impl Group {
     /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
     ///
-    /// `applied` is the last index that the state machine has applied. `first_candidate` marks the group's preferred leader, which
-    /// campaigns at once if the group has never had a leader. `seed` determines all random choices, such as election timeouts.
+    /// - `own` identifies this node and its data directory.
+    /// - `stored` has the hard state and the log. `description` has the stored membership, and the replica's `standing` in it:
+    ///   for example member, joining, or quarantined ([`Standing::Lost`]).
+    /// - `applied` is the last index that the state machine has applied.
+    /// - `first_candidate` marks the group's preferred leader, which campaigns at once if the group has never had a leader.
+    /// - `seed` determines all random choices, such as election timeouts.
     pub fn restore(
         own: Identity,
         stored: &StoredGroup,
@@ -219,12 +232,11 @@ impl Group {
             is_witness,
             mut membership,
         } = description;
-        // A joining replica asks its group for a committed index, its *barrier*, and waits for a snapshot that covers it.
         let stored_barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        // A replica whose disk may have lost votes or entries is *quarantined*. That includes one with an implausible term.
+        // An implausibly high term shows that the disk is damaged, so it also quarantines the replica.
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
@@ -243,7 +255,8 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            log.await_state(); // skipped for a quarantined replica that still has a log: it keeps its log and its state
+            // The replica applies nothing until it gets a snapshot. Only a `Lost` replica that still has a log keeps its state.
+            log.await_state();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
         let mut group = Self {
@@ -264,7 +277,8 @@ impl Group {
             applied_conf_index: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
-                // With read leases, a replica promises not to vote for a while. A replica without a term has made no such promise.
+                // With read leases, a follower promises not to vote for one election timeout. Promises are not stored, so a restart
+                // counts as a new one. A replica without a term has never made a promise, so it starts with an expired one.
                 promise_elapsed: if hard_state.term == Term::ZERO {
                     limits.election_ticks
                 } else {
@@ -366,7 +380,8 @@ impl Group {
         };
     }
 
-    /// Returns the bytes queued for the state machine, and whether more committed entries fit into this group's own limit.
+    /// Returns the bytes queued for the state machine, and whether further committed entries wait that `limits.apply_bytes` would
+    /// admit to that queue.
     pub(crate) fn apply_backlog(&self) -> (usize, bool) {
         let has_more = self.log.has_committed(self.limits.apply_bytes);
         (self.log.applying_bytes(), has_more)
@@ -378,7 +393,7 @@ impl Group {
             .map_or_else(Effects::default, |effects| *effects)
     }
 
-    /// Takes `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
+    /// Uses `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
     pub(crate) fn reuse_effects(&mut self, spare: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
             self.effects = spare.take();
@@ -489,10 +504,10 @@ impl Group {
         let lacked_state = self.log.has_pending_snapshot();
         self.log.on_applied(index);
         if lacked_state && !self.log.has_pending_snapshot() {
-            self.continue_join();
+            self.continue_join(); // a joining replica has restored its snapshot
         }
         if let Role::Leader(leader) = &mut self.role {
-            leader.release_reservations(index);
+            leader.release_reservations(index); // applied proposals no longer count towards the limit of pending bytes
         }
         if had_unscanned_entries {
             self.maybe_commit(); // the unscanned entries may all be applied now
@@ -508,7 +523,7 @@ impl Group {
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_unsent(prev);
-            // Appends to witnesses (voters without data) may have been waiting for this peer.
+            // Appends to witnesses wait for the voters with data, so they may have been waiting for this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         }
     }
@@ -542,6 +557,7 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
+        // A transfer that the preferred leader has requested for itself (`preferred_transferee`) is not recorded.
         let has_transferred_leadership = leader.timeout_now_sent
             && leader.transferee.is_some()
             && leader.preferred_transferee.is_none();
@@ -581,7 +597,7 @@ impl Group {
         }
     }
 
-    /// Sends a message that promises nothing about this replica's disk.
+    /// Sends a message without waiting for the disk. The message must not depend on a pending write.
     fn send(&mut self, to: NodeId, rpc: Rpc) {
         self.send_in_term(to, self.hard_state.term, rpc);
     }
@@ -592,7 +608,7 @@ impl Group {
         self.effects().send.push(envelope);
     }
 
-    /// Sends a message once all of this group's writes so far, including the next one, are durable (thesis §3.8).
+    /// Sends a message once all of this replica's changes so far are durable, including those not yet in a write (thesis §3.8).
     fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
         let envelope = self.envelope(to, self.hard_state.term, rpc);
         self.effects().send_when_durable.push(envelope);

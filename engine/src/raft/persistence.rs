@@ -1,8 +1,8 @@
 //! Persistence (thesis §3.8): the writes that a replica asks for, and their completion.
 //!
 //! The Raft core never waits for the disk. It numbers each write and hands it to its caller, the *driver*, which reports the last
-//! durable number. A vote or an acknowledgement is sent only after the write that it depends on. A leader sends entries while it
-//! writes them (thesis §10.2.1).
+//! durable number. A vote or an acknowledgement is sent only when the write that it depends on is durable. A leader sends entries to
+//! its followers in parallel with writing them to its own disk (thesis §10.2.1).
 
 use super::candidate::OwnVote;
 use super::{Group, Role};
@@ -36,14 +36,15 @@ pub(super) struct PendingWrite {
 impl Group {
     /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
-        // This copy differs from the written hard state only if the term or the vote has changed.
+        // This copy has the written commit index, so it differs from the written hard state only if the term or the vote has changed.
         let with_written_commit = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
         };
         let own_vote = self.take_own_vote();
         let has_install = (self.effects.as_ref()).is_some_and(|effects| effects.install.is_some());
-        // A candidate's own vote and an installed snapshot always need a write, whose completion triggers the next step.
+        // A candidate's own vote and the installation of a snapshot both continue when a write completes. They therefore need a
+        // write even if it is empty.
         let is_needed = own_vote.is_some() || has_install;
         let has_new_term_or_vote = with_written_commit != self.writes.hard_state;
         if !self.log.has_unwritten() && !has_new_term_or_vote && !is_needed {
@@ -95,7 +96,7 @@ impl Group {
     }
 
     /// Returns a hard state whose commit index covers all applied entries, or `None` if the written one covers them already.
-    /// It is written at shutdown, so that the next start can apply these entries again even without a quorum.
+    /// The driver writes it at shutdown, so that the next start can apply these entries again even without a quorum.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
         (commit > self.writes.hard_state.commit).then_some(HardState {
@@ -104,7 +105,7 @@ impl Group {
         })
     }
 
-    /// Removes the truncated entries, from `first_truncated` on, from the pending writes. Otherwise:
+    /// Handles the truncation of the log from `first_truncated` on: the pending writes stop counting for those indexes. Otherwise:
     ///
     /// 1. Entry 5 of term 1 is being written.
     /// 2. Entry 5 of term 2 replaces it.
@@ -113,13 +114,15 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // The log now continues with the leader's entries, so the replica also copies the leader's record of who wrote them.
+        // `history` identifies the leaders that wrote this log, in order to detect diverged logs. The log now continues with the
+        // leader's entries, so the replica adopts the leader's history.
         self.history.on_tail_replaced();
     }
 
     /// Whether the oldest write has been pending for `stuck_disk_ticks`.
     ///
-    /// Such a replica neither leads nor campaigns. It would collect the votes of its peers, but its own vote would never count.
+    /// Such a replica neither leads nor campaigns. As a candidate it would use up the votes of its peers, while its own vote would
+    /// never become durable.
     pub(super) fn has_stuck_disk(&self) -> bool {
         let limit = self.limits.stuck_disk_ticks;
         self.writes
@@ -128,7 +131,8 @@ impl Group {
             .is_some_and(|write| write.age >= limit)
     }
 
-    /// Whether the completion of the pending writes would commit, apply or send anything. If not, the driver may report it later.
+    /// Whether the completion of the pending writes would commit, apply or send anything. If not, the driver may delay its report of
+    /// that completion.
     pub(crate) fn awaits_disk(&self) -> bool {
         let (durable, configuration) = (self.log.durable(), &self.configuration);
         durable < self.log.commit()

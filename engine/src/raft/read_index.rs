@@ -5,16 +5,17 @@
 //! 1. It waits until an entry of its term is committed. Its commit index then covers all earlier commits.
 //! 2. It records that commit index as the **read index**.
 //! 3. It sends a numbered **round** of heartbeats, and each response **echoes** that number.
-//! 4. A quorum's echoes of that round or a later one prove that it still led when the read began.
-//! 5. The read is served once the read index is applied.
+//! 4. It waits until a quorum has echoed that round or a later one. That proves that it was still the leader when the read began.
+//! 5. It serves the read once the read index is applied.
 //!
 //! A read that arrives during a round must wait for a later round. A leader never reuses a round number, so a delayed echo cannot
 //! confirm a later read.
 //!
 //! # Follower reads
 //!
-//! A follower requests the read index from the leader. If the request has the leader's term, it counts like an echo: the follower
-//! knew no newer term after its reads began. If the two replicas are a quorum, as in a group of three, no round is needed.
+//! A follower requests the read index from the leader. A request with the leader's term proves the same as an echo: the follower
+//! knew no newer term when its read had already begun. No round is therefore needed if that follower and the leader are a quorum, as
+//! in a group of three.
 //!
 //! # Leases
 //!
@@ -22,13 +23,13 @@
 //! Once a quorum has echoed, the leader serves reads without further rounds. This lease starts when the leader *sent* the round.
 //! It lasts for `election_ticks - drift_ticks`, to allow for clock drift.
 //!
-//! The leader measures its lease by [`Input::Time`], and not in ticks. Otherwise:
+//! The leader measures its lease with a monotonic clock ([`Input::Time`]), and not by counting ticks. Otherwise:
 //!
 //! 1. Its process pauses for several seconds, which count as one tick.
 //! 2. Another leader is elected, and commits an entry.
 //! 3. The lease still appears valid, and the former leader serves a stale read.
 //!
-//! The core only confirms an index. Its caller retries unanswered requests, and serves each read only from a state that has
+//! The Raft core only confirms an index. Its caller retries unanswered requests, and serves each read only from a state that has
 //! applied that index (`shard/requests.rs`).
 //!
 //! [`Input::Time`]: super::effects::Input::Time
@@ -55,11 +56,12 @@ pub enum ReadMode {
     Index,
     /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
     ///
-    /// A follower's promise lasts at least `election_ticks - 1` tick periods. In that time, the leader's clock must advance by at
-    /// least `election_ticks - drift_ticks` periods.
+    /// A follower's promise not to vote lasts at least `election_ticks - 1` tick periods. The lease must expire in that time, so the
+    /// leader's clock must advance by at least `election_ticks - drift_ticks` periods.
     ///
-    /// This mode needs `check_quorum`. A report that the leader's node is down does not shorten the election timeout, and a
-    /// restarted replica grants no vote for one election timeout.
+    /// This mode needs `check_quorum`. Keeping the promises also slows down elections in two cases:
+    /// - A report that the leader's node is down does not shorten the election timeout.
+    /// - A restarted replica grants no vote for one election timeout.
     Lease {
         /// The ticks by which the lease ends early. It must be at least 1.
         drift_ticks: u32,
@@ -80,14 +82,14 @@ pub struct Reader {
 pub struct ReadRounds {
     /// The last round sent.
     sent: u64,
-    /// The last round that was sent before the group's latest activity. An idle group may *quiesce* (pause its heartbeats) once its
-    /// peers have echoed a later round.
+    /// The value of `sent` when the group was last active. An idle group may *quiesce* (pause its heartbeats) once its peers have
+    /// echoed a later round.
     last_round_before_activity: u64,
     /// The number and the send time of each recent round, for leases.
     sent_at: VecDeque<(u64, Moment)>,
     /// The newest round that each peer echoed.
     echoed: LiteMap<NodeId, u64>,
-    /// The rounds that reads wait for, oldest first.
+    /// The *open* rounds, oldest first: those that have reads, and that a quorum has not echoed yet.
     open: SmallQueue<OpenRound>,
     /// Decides whether a round may start while others are open.
     overlap: Overlap,
@@ -127,7 +129,7 @@ impl ReadRounds {
         self.sent_at.push_back((self.sent, now));
     }
 
-    /// Opens a round for the queued reads, unless one is open. Returns whether the caller must now send heartbeats.
+    /// Opens a round for the queued reads, unless a round is already open. Returns whether the caller must now send heartbeats.
     ///
     /// `commit` becomes the read index. It must cover an entry of the leader's term (thesis §6.4, step 1).
     pub fn start(&mut self, commit: Index) -> bool {
@@ -161,7 +163,7 @@ impl ReadRounds {
         !self.open.is_empty()
     }
 
-    /// Whether an echo of this round counts for the waiting reads.
+    /// Whether an echo of `round` counts for the oldest open round.
     pub(super) fn awaits(&self, round: u64) -> bool {
         self.open.front().is_some_and(|open| open.round <= round)
     }
@@ -181,9 +183,9 @@ impl ReadRounds {
     }
 
     /// Whether the group may quiesce as far as this peer is concerned. No round may be open, and the peer must have echoed a round
-    /// that was sent after the latest activity. If no such round exists yet, the last round counts.
+    /// that was sent after the latest activity. If none was sent since then, an echo of the last round is enough.
     ///
-    /// Any such round suffices. Requiring the newest would never succeed if a round trip exceeds the heartbeat interval.
+    /// The echo need not be of the newest round. Such an echo would never arrive in time if a round trip exceeds the heartbeat interval.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.last_round_before_activity + 1);
         !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
@@ -222,8 +224,8 @@ impl Group {
             self.read_at_leader(Reader { from, request });
             return;
         }
-        // The request would count like an echo. A joining replica must not count for a quorum until it has learned the group's
-        // commit index, its barrier (`extensions/barrier.rs`).
+        // The leader counts a follower's request towards a quorum, like an echo. A joining replica must not count for a quorum until
+        // it has learned the group's commit index, its *barrier* (`extensions/barrier.rs`). Until then, it sends no request.
         let may_forward = !self.election.is_leader_down && !self.awaits_barrier();
         if let Some(leader) = self.leader.filter(|_| may_forward) {
             self.send(leader, Rpc::ReadIndex { request });
@@ -251,7 +253,8 @@ impl Group {
         }
     }
 
-    /// Whether this read is already queued. A joining replica repeats its request at each heartbeat, and must not fill the queue.
+    /// Whether this read is already queued. A joining replica repeats its request for a barrier at each heartbeat. The leader handles
+    /// those requests as reads, and they must not fill the queue.
     pub(super) fn is_read_queued(&self, reader: Reader) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.reads.waiting.contains(&reader))
     }

@@ -5,21 +5,22 @@
 //!
 //! The checks also cover two failures that the paper excludes:
 //!
-//! - A node can lose its disk. Each data directory therefore has a random id, its **incarnation**. A replica that may have lost
-//!   only some votes or entries is **quarantined**, and takes no part in Raft.
+//! - A node can lose data. To reveal the loss of a whole disk, each data directory has a random id, its **incarnation**. A replica
+//!   that may have lost only some votes or entries is **quarantined**, and takes no part in Raft.
 //! - A group can lose its quorum for good. An operator then continues it with the surviving members, in a **quorum recovery**.
 //!
 //! # Messages from non-members
 //!
-//! A non-member is a node outside this replica's configuration. It cannot propose or transfer the leadership, and it can ask to
-//! join only for itself. It may still be a valid leader or candidate, because it may have been added while this replica was
-//! behind (thesis §4.1). The replica accepts it as such only if its own configuration may be out of date.
+//! A non-member is a node outside this replica's configuration. It cannot propose entries or request a leadership transfer, and it
+//! can ask to join only for itself. It may still be a valid leader or candidate, because it may have been added while this replica
+//! was behind (thesis §4.1). The replica accepts a non-member in those roles only if the replica's configuration may be out of date.
 //!
-//! Dropping a message is always safe. The group also stays live:
+//! Dropping a message is always safe. A replica that drops the messages of a valid leader does so only for a while:
 //!
 //! 1. A majority elects a leader that this replica does not know.
 //! 2. The former leader loses its quorum and steps down.
-//! 3. The replica receives nothing from a known leader, and then accepts the new one.
+//! 3. The replica hears from no known leader for a while. It then assumes that its configuration is out of date, and accepts the new
+//!    leader.
 //!
 //! Step 2 needs check-quorum. Without that setting, a replica accepts every leader.
 
@@ -36,8 +37,8 @@ use crate::types::{NodeId, Term};
 /// The highest plausible term. A replica that has stored a higher one treats its disk as damaged, and is quarantined. Otherwise it
 /// would spread that term to its group.
 pub(super) const MAX_TERM: Term = Term(u64::MAX / 2);
-/// The maximum increase of a replica's term by one message. One election per second would need over a hundred years for it.
-/// Reaching the largest term thus takes four billion messages.
+/// The most that one message can raise a replica's term. Real terms do not differ that much: it would take over a hundred years of
+/// one election per second. With this limit, it takes four billion faulty messages to reach the largest term.
 const MAX_TERM_STEP: u64 = 1 << 32;
 
 impl Group {
@@ -48,19 +49,21 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
             return;
         }
+        // A replica has stopped if its group continues without it. A replica that runs a quorum recovery ignores all members except
+        // the survivors.
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
         // Incarnation 0 means none. The logs are compared only if both nodes have an incarnation.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        // The decoder needs these nonces to recognise the responses to this replica's own requests.
+        // Two kinds of this replica's requests carry a nonce. The decoder needs the nonces to recognise the responses.
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
             barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
         };
         let Incoming { sender, rpc } = messages::decode(envelope, nonces);
         if has_incarnations {
-            self.check_history(sender, rpc);
+            self.check_history(sender, rpc); // calls `on_checked_message` if the check passes
         } else {
             self.on_checked_message(sender, rpc);
         }
@@ -77,7 +80,8 @@ impl Group {
         if self.is_quarantined() {
             return self.on_message_in_quarantine(sender, rpc);
         }
-        // A new replica learns of its group from the requests of non-members. A response always comes from a member.
+        // A valid response always comes from a member. Requests from non-members pass here, because a new replica learns of its group
+        // from them.
         if rpc.is_response() && !self.configuration.contains(from) {
             tracing::debug!(group = %self.id, %from, "dropped a response from a non-member");
             return;
@@ -97,6 +101,7 @@ impl Group {
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
+        // The rules of terms do not apply to a message whose scope is `AnyTerm`.
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
             self.dispatch(from, term, rpc);
         }
@@ -112,6 +117,7 @@ impl Group {
         term == self.hard_state.term || self.enter_newer_term(from, term, rpc)
     }
 
+    /// Calls the handler of a message that has passed all checks.
     fn dispatch(&mut self, from: NodeId, term: Term, rpc: Rpc) {
         match rpc {
             Rpc::Propose {
@@ -138,6 +144,7 @@ impl Group {
             Rpc::TransferLeadership { to } => self.on_transfer(to),
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
+            // Each of these reports the sender's membership, and may include a summary of its log.
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
@@ -209,6 +216,7 @@ impl Group {
                 self.on_pre_vote_granted(from, term);
                 false
             }
+            // The sender becomes the known leader if only a leader sends this kind of message.
             _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
         }
     }
@@ -232,8 +240,8 @@ impl Group {
 
     /// Responds to a message of an older term, so that its sender learns the current one (Raft Figure 2).
     ///
-    /// Without the response, a replica with a higher term than the leader's could ignore that leader forever. A campaign would not
-    /// spread its term: peers with pre-vote and check-quorum ignore it, and a joining replica never campaigns.
+    /// Without the response, a replica with a higher term than the leader's could ignore that leader forever. The replica cannot rely
+    /// on a campaign to spread its term: peers with pre-vote and check-quorum ignore the campaign, and a joining replica starts none.
     fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
         match rpc {
             Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
@@ -259,8 +267,8 @@ impl Group {
     /// The promise still holds after the term changes. Otherwise:
     ///
     /// 1. A follower responds to a heartbeat.
-    /// 2. A delayed response moves it to a candidate's term, in which it knows no leader.
-    /// 3. It votes, and the former leader serves stale reads under its lease.
+    /// 2. A delayed message moves the follower to a candidate's term, in which it knows no leader.
+    /// 3. The follower votes for that candidate, and the former leader serves stale reads under its lease.
     pub(super) fn has_lease_promise(&self) -> bool {
         self.limits.reads != ReadMode::Index
             && self.election.promise_elapsed < self.limits.election_ticks
@@ -275,7 +283,8 @@ impl Group {
     }
 }
 
-/// Election timeouts without a leader after which a non-member may lead or campaign. The known members campaign before that.
+/// After this many election timeouts without a leader, a replica accepts a non-member as leader or candidate. The members that it
+/// knows have had time to campaign by then.
 const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
@@ -304,7 +313,8 @@ impl Group {
             _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
-            // The message is dropped. The `WakeUp` stops a valid leader from pausing its heartbeats before this replica follows it.
+            // The message is dropped. The sender may still be a valid leader, which pauses its heartbeats when the group is idle. The
+            // `WakeUp` prevents that pause, so that this replica can follow the sender later.
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }

@@ -1,8 +1,12 @@
 //! The tick, and the election timer (Raft §5.2).
 //!
-//! The core has no clock: its caller, the *driver*, sends [`Input::Tick`](super::effects::Input::Tick) at a fixed interval. A replica
-//! campaigns when it has heard from no leader for a random number of ticks. It campaigns sooner if the transport reports that the
-//! leader's node is down.
+//! The Raft core has no clock: its caller, the *driver*, sends [`Input::Tick`](super::effects::Input::Tick) at a fixed interval. A
+//! replica campaigns when it has heard from no leader for a random number of ticks. It campaigns sooner if the transport reports that
+//! the leader's node is down.
+//!
+//! Two rules favour certain replicas:
+//! - A group's id selects one voter as its *preferred leader*, which campaigns first in a new group.
+//! - The setting `election_priority` is a rank. Rank 0 campaigns first, and each further rank waits `election_ticks` longer.
 
 use rand::Rng;
 
@@ -63,12 +67,12 @@ impl Group {
         }
     }
 
-    /// Campaigns if this replica may, and forgets the silent leader (Raft §5.2).
+    /// Campaigns if this replica may lead, and forgets the silent leader (Raft §5.2).
     pub(super) fn on_election_timeout(&mut self) {
         if self.may_lead() {
             self.election.elapsed = 0;
-            // A timeout that was shortened because the leader seemed down doubles with each attempt. Otherwise a single member
-            // that cannot reach the leader would send several pre-votes per second in each group.
+            // A shortened timeout, such as the one after `on_peer_down`, doubles with each attempt until it is normal again. Otherwise
+            // a single member that cannot reach the leader would send several pre-votes per second in each group.
             if self.hard_state.term > Term::ZERO
                 && self.election.timeout < self.limits.election_ticks
             {
@@ -79,7 +83,7 @@ impl Group {
         // A replica forgets its leader even if it may not campaign now. Otherwise:
         // 1. Each timeout resets `elapsed`, as a message from the leader would.
         // 2. The replica regards the leader as alive, and refuses to vote for other candidates.
-        // A recovery would also be impossible on a replica that still names a dead leader.
+        // An operator's recovery from a lost quorum would also be impossible on a replica that still names a dead leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
         }
@@ -101,16 +105,17 @@ impl Group {
     /// Handles the transport's report that a peer's node is down.
     ///
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
-    /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6).
+    /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6). With read leases, a follower keeps its
+    /// timeout, because the leader's lease relies on it.
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
-        // The check whether that peer's log has diverged from this one cannot complete now.
+        // A pending comparison of this log with that peer's log cannot complete now.
         self.discard_history_checks(node);
         if let Role::Leader(leader) = &mut self.role {
             if let Some(peer) = leader.peers.get_mut(&node) {
                 peer.on_unreachable();
                 peer.schedule(Wanted::Append);
             }
-            // Appends to witnesses (voters without data) wait only for reachable voters with data, so no longer for this peer.
+            // Appends to witnesses (voters without data) wait for the reachable voters with data. They need not wait for this peer now.
             leader.schedule_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
@@ -129,7 +134,8 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The remainder of this division selects the preferred leader. The quotient gives an order that is independent of it.
+        // The group id modulo the number of possible leaders (the candidates and the old leader) selects the preferred leader. The
+        // order is derived from the quotient instead, so that it is independent of that choice.
         let rotation = self.id.0 as usize / (candidates.len() + 1);
         let first = rotation.checked_rem(candidates.len()).unwrap_or(0);
         candidates.rotate_left(first);
@@ -142,6 +148,9 @@ impl Group {
 
     /// Whether the next `ticks` ticks would only advance counters, as on a follower with recent leader contact. The driver may then
     /// deliver them together, which saves CPU time.
+    ///
+    /// The last three conditions exclude the periodic work of the extensions: joining or leaving, getting the group to record the id
+    /// of this node's data directory (its incarnation), and announcing the supported version of commands.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()

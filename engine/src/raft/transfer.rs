@@ -1,4 +1,4 @@
-//! Leadership transfer (thesis §3.10).
+//! Leadership transfer (Raft thesis §3.10).
 //!
 //! 1. The leader stops accepting proposals.
 //! 2. It replicates its whole log to the target, which is the **transferee**.
@@ -12,8 +12,13 @@ use super::{Group, Role};
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// Starts a transfer to `to`, which must be a voter that stores the data (not a witness). A transfer to the leader itself
-    /// cancels the current one. A follower forwards the request to its leader.
+    /// Handles a request to transfer the leadership to `to`. A follower forwards the request to its leader.
+    ///
+    /// A leader starts the transfer if `to` may lead, which means that it is a voter and stores the data. A request that names the
+    /// leader itself cancels the transfer in progress. Any other request is ignored.
+    ///
+    /// A new transfer restarts `election.elapsed`, which measures its timeout. It also clears `preferred_transferee`, which marks
+    /// a transfer that the group's preferred leader has requested for itself.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
         // An operator may have forced this leader's election after a loss of quorum. The old leader's read lease must end first.
         if self.awaits_lease_end() {
@@ -48,7 +53,7 @@ impl Group {
         }
     }
 
-    /// Sends `TimeoutNow` if the transferee has just caught up.
+    /// Sends `TimeoutNow` if it is due, which means that the transferee was found to have the whole log.
     pub(super) fn send_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -62,7 +67,7 @@ impl Group {
     }
 
     /// Campaigns at once, at the leader's request. No pre-vote is needed, because the leader wants to be replaced. The vote
-    /// requests have the `transfer` flag, so that voters respond although their leader is alive.
+    /// requests have the `transfer` flag (the argument of `become_candidate`), so that voters respond although their leader is alive.
     pub(super) fn on_timeout_now(&mut self) {
         if matches!(self.role, Role::Follower) && self.may_campaign() {
             self.become_candidate(true);

@@ -1,8 +1,12 @@
-//! The shard's memory budget for committed entries that wait in the **apply stage**, the worker that applies them.
+//! Limits the memory of the committed entries that wait to be applied.
 //!
-//! Each group has its own limit ([`crate::raft::Limits::apply_bytes`]). That is not enough, because a node may start far behind
-//! in thousands of groups. While the shared budget ([`crate::config::Config::apply_bytes`]) is used up, groups submit no more
-//! entries to the apply stage. They resume when it has capacity again, a few in each turn (iteration of the shard's loop).
+//! A **shard** is an event loop that runs many groups, and a **turn** is one iteration of that loop. The groups submit their
+//! committed entries to the shard's **apply stage**, the worker that applies them.
+//!
+//! Each group has its own limit for these entries ([`crate::raft::Limits::apply_bytes`]). That is not enough, because a node may
+//! start far behind in thousands of groups. A shard's groups therefore also share a budget, which is the shard's part of
+//! [`crate::config::Config::apply_bytes`]. While the budget is used up, they submit no more entries. When it has capacity again,
+//! a few groups resume in each turn.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +39,9 @@ impl ApplyBudget {
         self.bytes == 0 || self.bytes < self.limit
     }
 
-    /// Updates a group's usage, and records whether the group waits for the budget. `recorded_bytes` is the group's own record of
-    /// its previous usage, and is set to `bytes`.
+    /// Records that a group now has `bytes` in the apply stage, and whether the group waits for the budget.
+    ///
+    /// `recorded_bytes` holds the value of `bytes` from the group's previous call. The group stores it, and this call updates it.
     pub(super) fn update_usage(
         &mut self,
         group: GroupId,
@@ -64,7 +69,7 @@ impl<P, R> Shard<P, R> {
             let Some(group) = budget.waiting.pop_first() else {
                 return;
             };
-            // A dirty replica is processed at the end of the turn, and submits its entries then.
+            // Marking the replica as dirty makes the shard process it at the end of the turn. It submits its entries then.
             self.with_replica(group, Replica::mark_dirty);
         }
     }

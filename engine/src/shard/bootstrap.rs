@@ -1,6 +1,9 @@
 //! Creates new groups, either empty (bootstrap) or from a snapshot (import).
 //!
-//! The caller gets its response when the group's first write is durable. Repeating a bootstrap call is not an error.
+//! These calls create only this node's replica, on the shard (event loop) that runs the group. Each replica has a *description*,
+//! which is its metadata in the log: its membership, and whether it is a member or still joining.
+//!
+//! The caller gets its response when the replica's first write is durable. Repeating a bootstrap call is not an error.
 
 use super::{AdminResponse, BootstrapReply, Loaded, Shard};
 use crate::description::{Description, Standing};
@@ -29,6 +32,7 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
+        // The replica replaces no earlier one, so it has no earlier vote and no `rejoins_as`.
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
@@ -45,7 +49,7 @@ impl<P, R> Shard<P, R> {
                 .respond(AdminResponse::Bootstrap(reply, Err(error)));
             return;
         }
-        // The description is the replica's metadata in the log. It marks the replica as joining until the snapshot is installed.
+        // The replica counts as joining until the snapshot is installed. A witness is a voter without data, so this is none.
         let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
@@ -82,7 +86,8 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
-        // `Loaded` is what a restart would have read from disk. A new replica has no snapshot and no applied state.
+        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has no applied state, and no snapshot
+        // (`newest`) from which its state (`recovered`) or its membership (`is_renewed`) could have come.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,
@@ -114,12 +119,14 @@ impl<P, R> Shard<P, R> {
         membership: &Membership,
     ) -> Result<(), BootstrapError> {
         if let Some(error) = &self.turn.fatal_error {
-            return Err(BootstrapError::Fenced(error.clone()));
+            return Err(BootstrapError::Fenced(error.clone())); // the shard has stopped permanently
         }
         membership.check()?;
         if !membership.members.contains_key(&self.turn.config.node) {
             return Err(BootstrapError::NotAMember);
         }
+        // A group that this node is leaving or has left cannot be bootstrapped again. A node that deletes its replica only in
+        // order to rejoin still counts as having the group.
         let is_rejoining = self.membership_before_rejoin(group).is_some();
         if self.is_being_removed(group) && !is_rejoining {
             return Err(BootstrapError::Leaving(group));

@@ -1,11 +1,15 @@
-//! Saves a replica's data to a file before the replica is deleted or overwritten, because no other copy may exist.
+//! Keeps a replica from being deleted or overwritten until its data is saved, if it may hold the only copy of that data.
 //!
-//! Writing that file is an **export**. The replica stops serving while it waits for its export. There are three cases:
+//! Saving the replica's state to a file is an **export**. The shard (the event loop that runs the replica) only lists the group in
+//! `pending_exports`. The server polls that set, writes the file, and then calls [`Shard::discard_exported`].
+//!
+//! The replica stops serving while it waits for its export. An export is needed in three cases:
 //!
 //! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
 //!    is exported, and is deleted.
-//! 2. The replica is in **conflict**: a peer, its **rival**, has a different history of the same group. The replica stops until an
-//!    operator calls `Leave`, and then proceeds as in case 1.
+//! 2. The replica is in **conflict**: a peer, its **rival**, has a different history of the same group, for example because the
+//!    group was bootstrapped twice. The replica stops until an operator calls `Leave`, the request that this node leave the group.
+//!    It then proceeds as in case 1.
 //! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
 //!    It is exported, and then follows its group again.
 //!
@@ -25,7 +29,7 @@ use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
     /// Handles a quorum's confirmation that the group continues without this replica. `reported_membership` is the membership that
-    /// the peers have reported.
+    /// the peers have reported. After the deletion, the node keeps it as the record of the removal.
     ///
     /// The replica is deleted, but is exported first if it may hold the last copy of a write. A witness (a voter without data) is
     /// never exported.
@@ -58,23 +62,24 @@ impl<P, R> Replica<P, R> {
         turn: &mut Turn<P, R>,
         reported_membership: Membership,
     ) {
-        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means that it is kept for an export.
+        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means "kept for an export".
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
-        // The replica now applies its uncommitted entries too, so the stop must be durable first. Otherwise:
-        // 1. The node restarts before the export.
+        // An exporting replica applies its uncommitted entries too. The next two lines hold that work back until the replica's
+        // metadata (its description) durably records that it is exporting. Otherwise:
+        // 1. The replica applies those entries, and the node restarts before the export.
         // 2. The replica reports those entries as committed.
         // 3. Its group finds a false conflict, or adopts the false commit index.
         self.transitions().held_apply_tasks.get_or_insert_default();
         self.write_description(turn);
         self.stop_serving(turn, Withdrawal::Kept);
-        // The server polls this set, and writes the files.
         turn.supervision.pending_exports.lock().insert(self.group);
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // the shard collects the replica's output at the end of the turn
         turn.out.wants_turn = true;
     }
 
     /// Requests the export of a replica that cannot verify its history (case 3), once all committed entries are applied.
+    /// The export is skipped if the replica has no usable state, or the application does not support exports.
     pub(super) fn maybe_request_export(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
@@ -94,6 +99,7 @@ impl<P, R> Replica<P, R> {
     /// Lets the replica follow its group again, after its export has completed or was skipped.
     fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
         self.raft.on_exported();
+        // `Phase::Exporting` is the phase of cases 1 and 2. A replica that has entered it meanwhile stays listed for that export.
         if self.phase() != Phase::Exporting {
             turn.supervision.pending_exports.lock().remove(&self.group);
         }
@@ -102,8 +108,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles `Leave` for a replica that cannot ask its group for removal, because it is in conflict or awaits an export. Returns
-    /// false for any other replica.
+    /// Handles `Leave` for a replica that cannot ask its group for removal, because it is in conflict or already awaits its export
+    /// and deletion. Returns false for any other replica.
     pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
             let rival_membership = self
@@ -113,7 +119,7 @@ impl<P, R> Replica<P, R> {
             let Some(reported_membership) = rival_membership.cloned() else {
                 return false;
             };
-            self.raft.set_rejoins_as(None);
+            self.raft.set_rejoins_as(None); // the node does not join the group again after the deletion
             self.set_desired_membership(turn, None); // cancels any request to join or leave
             self.stop_for_export(turn, reported_membership);
         }
@@ -123,6 +129,7 @@ impl<P, R> Replica<P, R> {
     /// Stops the replica when a conflict starts, and updates its reported error when the conflict ends. On a node without exports,
     /// also deletes a replica that waits for its export, once `Leave` has been called.
     pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
+        // `membership_after_export` is set only while the replica awaits its export and deletion.
         if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
@@ -139,8 +146,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Stops serving because of a conflict. A replica without client data is then deleted and adopts its rival's history, if the
-    /// node is configured to rejoin automatically.
+    /// Stops serving because of a conflict. If the replica has no client data and the node is configured to rejoin automatically,
+    /// the node deletes the replica, and joins the rival's history with a new one.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
         // If this node's disk was wiped, the reported reason is that the group no longer counts the replica as a member.
         let reason = if self.raft.rivals_show_disk_was_wiped() {
@@ -176,8 +183,8 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Reports that a replica has been exported. It is then deleted, or follows its group again. Has no effect on a replica
-    /// that did not wait for an export.
+    /// Reports that the export of `group` is written. The replica then follows its group again (case 3), or is deleted (cases 1
+    /// and 2). The call has no effect on a replica that does not wait for an export.
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {

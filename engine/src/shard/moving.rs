@@ -2,14 +2,15 @@
 //!
 //! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That
 //! worker keeps each group's [`ApplyState`]: its last applied entry and its waiting proposals. The apply state moves
-//! with the group, in three steps:
+//! with the group. A move has three steps, each of which is named after the [`ShardInput`] that it involves:
 //!
 //! ```text
 //! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
 //! 2. Detached  The apply stage returns the group's apply state. Inputs for the group are queued from now on.
 //! 3. Adopt     When the group's last write is durable, the destination gets the replica and the queued inputs.
 //! ```
-//! The move is cancelled if step 3 times out, or if the replica starts work that cannot move. The group then reattaches here.
+//! The move is cancelled if step 3 times out, or if the replica starts work that cannot move, such as a snapshot. The apply state
+//! then returns to the source shard's apply stage.
 //!
 //! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
 //! inputs that still arrive for the group.
@@ -29,7 +30,8 @@ use crate::snapshot::Travelling;
 use crate::traits::Unsent;
 use crate::types::{GroupId, Term};
 
-/// The ticks for which a move waits for the group's last write. It is short, so that peers do not consider the replica dead.
+/// The ticks for which a move waits for the group's last write. The replica handles no messages meanwhile, so the wait is short.
+/// Its peers would otherwise consider it dead.
 const MOVE_TIMEOUT_TICKS: u64 = 3;
 /// The length of one window of the load measurement, in ticks.
 const WINDOW_TICKS: u64 = 20;
@@ -50,7 +52,8 @@ pub struct Moved<P, R> {
     apply_state: ApplyState<P>,
     /// The tick count of the source shard.
     ticks: u64,
-    /// The next request number of the source shard. A replica's request numbers must keep increasing.
+    /// The source shard's counter for numbering its replicas' requests. The destination raises its own counter to this value,
+    /// because a replica's request numbers must keep increasing.
     next_request: u64,
     /// The group's running snapshot transfers.
     running_transfers: BTreeSet<Travelling>,
@@ -65,14 +68,15 @@ impl<P, R> Moved<P, R> {
     }
 }
 
-/// The recent load of a replica, in units of work. One unit is an applied entry, or one collection of the replica's output.
+/// The recent load of a replica, in units of work. One unit is counted for each entry to apply, and one each time that the shard
+/// collects the replica's messages and writes. The units are summed in fixed windows of time.
 #[derive(Debug, Default)]
 pub(super) struct RecentLoad {
     /// The number of the current window.
     window: u32,
     /// The load of the current window.
     units: u32,
-    /// The load of the previous window. The current window may just have begun.
+    /// The load of the previous window. It is kept because the current window may just have begun.
     previous_units: u32,
 }
 
@@ -100,13 +104,16 @@ impl RecentLoad {
     }
 }
 
+/// Returns the number of the window that contains `tick`.
 fn window(tick: u64) -> u32 {
     u32::try_from(tick / WINDOW_TICKS).unwrap_or(u32::MAX)
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether the replica is a healthy member without work that ties it to this shard. A quiesced replica, which is idle and has
-    /// suspended its timers, does not move. It could miss the notification that its leader is down.
+    /// Whether the replica is a healthy member without work that ties it to this shard.
+    ///
+    /// A *quiesced* replica is idle and has suspended its timers, so it relies on a notification when its leader is down. It must
+    /// not move, because it could miss that notification in transit.
     fn may_move(&self) -> bool {
         self.has_applied_current_membership()
             && self.snapshots.running_tasks() == 0
@@ -115,7 +122,7 @@ impl<P, R> Replica<P, R> {
             && !self.raft.is_quiesced()
     }
 
-    /// Returns the apply state to the apply stage, and registers the proposals that were appended meanwhile.
+    /// Gives the apply state to this shard's apply stage, and registers there the proposals that were appended during the move.
     fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: ApplyState<P>) {
         turn.out
             .apply
@@ -128,8 +135,8 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn);
     }
 
-    /// Converts the replica's tick values from the source shard's count to the destination's. Resets the state that was valid only
-    /// on the source shard.
+    /// Converts the replica's timestamps from the source shard's tick count to the destination's, because each shard counts its
+    /// own ticks. Also resets the state that was valid only on the source shard.
     fn rebase_ticks(&mut self, source_tick: u64, destination_tick: u64) {
         let rebase =
             |tick: &mut u64| *tick = (*tick + destination_tick).saturating_sub(source_tick);
@@ -159,12 +166,12 @@ impl<P, R> Replica<P, R> {
         self.tick_state = TickState::after_move();
         self.is_dirty = false; // the flag meant that the source shard had yet to collect the replica's output
         self.load = RecentLoad::default();
-        self.leadership_request_tick = 0; // no request is scheduled
+        self.leadership_request_tick = 0; // 0 means that no request for the leadership is scheduled
     }
 }
 
 impl<P, R> Shard<P, R> {
-    /// Starts to move a group, if it can move now. A shard moves one group at a time.
+    /// Runs step 1: starts to move a group to the shard `to`, if it can move now. A shard moves one group at a time.
     pub(super) fn on_move(&mut self, group: GroupId, to: u32) {
         let Self { groups, turn, .. } = self;
         let is_possible = self.moving.is_none()
@@ -174,6 +181,7 @@ impl<P, R> Shard<P, R> {
             && !turn.scheduled_removals.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
+            // This marks the replica as moving. Newly appended proposals wait in the list until the apply state is attached again.
             replica.transitions().detached_proposals = Some(Vec::new());
             replica.mark_dirty(turn); // its pending writes must start in this turn, because the move waits for them
             turn.out.apply.push(ApplyTask::Detach(group));
@@ -186,8 +194,10 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Moves the group whose load is closest to the target, which is given in thousandths of this shard's load. A group with 1.75
-    /// times the target or more is excluded, because it would only overload the destination.
+    /// Moves one group to the shard `to`. `target_permille` is the load to move, in thousandths of this shard's load.
+    ///
+    /// The group whose load is closest to that target is chosen. A group with 7/4 of the target or more is excluded, because it
+    /// would only overload the destination.
     pub(super) fn move_group_by_load(&mut self, to: u32, target_permille: u32) {
         let tick = self.turn.ticks;
         let group_loads = self.groups.iter();
@@ -206,12 +216,12 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Receives a group's apply state from the apply stage.
+    /// Runs step 2: receives a group's apply state from the apply stage.
     pub(super) fn on_detached(&mut self, group: GroupId, apply_state: ApplyState<P>) {
         let ticks = self.turn.ticks;
         match self.moving.as_mut().filter(|moving| moving.group == group) {
             Some(moving) => moving.apply_state = Some((ticks, apply_state)),
-            None => self.fail_waiting_proposals(apply_state), // the log has failed meanwhile
+            None => self.fail_waiting_proposals(apply_state), // a failure of the log has cancelled the move
         }
     }
 
@@ -231,14 +241,15 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let group = moving.group;
-        // The move also waits for the group's unsent responses, which may depend on writes of other groups. Otherwise this shard
-        // could send an acknowledgement after the destination has truncated the acknowledged entries.
+        // A response is sent only when its batch of writes is durable, and that batch may hold only writes of other groups. The
+        // move waits for such responses too. Otherwise this shard could send an acknowledgement after the destination has truncated
+        // the acknowledged entries.
         let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
         let must_wait = turn.scheduled_removals.contains_key(&group)
             || unsent.any(|envelope| envelope.group == group);
         match self.groups.get_mut(&group) {
-            None => self.fail_waiting_proposals(apply_state), // it was removed
+            None => self.fail_waiting_proposals(apply_state), // the group was removed
             Some(replica)
                 if !replica.may_move() || turn.ticks > detached_at + MOVE_TIMEOUT_TICKS =>
             {
@@ -251,6 +262,7 @@ impl<P, R> Shard<P, R> {
             }
             Some(_) => return self.complete_move(moving, apply_state),
         }
+        // The move has ended without moving the group, so this shard handles the queued inputs itself.
         self.turn.out.wants_turn = true;
         for input in moving.queued_inputs {
             self.route_input(input);
@@ -344,9 +356,9 @@ impl<P, R> Shard<P, R> {
                 for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks a follower to suspend its election timer. It is declined with `WakeUp`. Otherwise:
+                        // `Rest` asks a follower to quiesce. It is not passed on, but declined with `WakeUp`. Otherwise:
                         // 1. The leader dies after it has sent `Rest`.
-                        // 2. The `PeerDown` input overtakes the forwarded `Rest`.
+                        // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
                         // 3. The follower suspends its timer, and never notices that its leader is dead.
                         self.turn
                             .out
@@ -368,6 +380,7 @@ impl<P, R> Shard<P, R> {
                 self.on_input(ShardInput::Unsent(appends));
             }
             input => {
+                // An input that may need the apply stage is queued from step 1 on. All others are queued only from step 2 on.
                 let is_diverted = |&group: &GroupId| {
                     let needs_apply_state = self.is_detached(group) && !is_raft_only(&input);
                     self.must_queue_or_forward(group) || needs_apply_state
@@ -380,14 +393,14 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Whether inputs for the group must be queued or forwarded.
+    /// Whether all inputs for the group must be queued (from step 2 on) or forwarded (after step 3).
     fn must_queue_or_forward(&self, group: GroupId) -> bool {
         let is_queuing =
             |moving: &PendingMove<P, R>| moving.group == group && moving.apply_state.is_some();
         self.moving.as_ref().is_some_and(is_queuing) || self.moved.contains_key(&group)
     }
 
-    /// Whether the group may currently be detached from the apply stage.
+    /// Whether the group is moving. Its `Detach` task has then been submitted, although the apply stage may not have run it yet.
     fn is_detached(&self, group: GroupId) -> bool {
         let moving = self.moving.as_ref();
         moving.is_some_and(|moving| moving.group == group)

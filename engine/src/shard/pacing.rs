@@ -1,14 +1,20 @@
 //! Delays the proposals of a busy group, so that it does not slow down the other groups of its node.
 //!
-//! All groups share the log's writes, the connections and the apply worker, and each of these works in FIFO order. Only the leader
-//! sees all proposals of a group before they enter those queues, so the leader delays them. This is *pacing*.
+//! Groups share the node's log, the connections, and the worker that applies entries. Each of these is a FIFO queue. Only the
+//! leader sees all proposals of a group before they enter those queues, so the leader *holds* them back, and later *releases*
+//! them to Raft. This is *pacing*.
 //!
-//! A proposal is held back if other groups have recently written on the node, and its own group has many unapplied bytes. The
-//! threshold is a quarter of the size limit of one append message (`append_bytes`).
+//! A proposal is held if both of these conditions are met:
+//!
+//! 1. The log is *shared*: several groups have recently written to it.
+//! 2. The group's unapplied proposals exceed a quarter of `append_bytes`, which is the size limit of one append message.
+//!
+//! Pacing has these properties:
 //!
 //! - Held proposals keep their order. To Raft they look like delayed messages, so safety is unaffected.
 //! - Pacing refuses no proposal.
-//! - On a slow link or disk, pacing would only add latency. It therefore pauses for a group that makes too little progress.
+//! - On a slow link or disk, pacing would only add latency. It is therefore *paused* (switched off for a while) for a group that
+//!   makes too little progress.
 //! - Held bytes count towards the limits on uncommitted bytes, both the group's and the node's.
 
 use std::collections::VecDeque;
@@ -34,7 +40,7 @@ pub(super) struct LogWriters {
 }
 
 impl LogWriters {
-    /// Records a batch, which has one write for each of its groups.
+    /// Records a batch of writes to the log. A batch has at most one write for each group, so several writes mean several groups.
     pub fn on_batch(&self, writes: &[GroupWrite]) {
         let Some(write) = writes.first() else {
             return;
@@ -81,7 +87,8 @@ pub(super) struct HeldProposals {
     pub bytes: usize,
     /// The bytes that were passed on to Raft since holding began.
     released_bytes: u64,
-    /// The ticks since holding began. The shard's tick count is not used, because the replica may move to another shard.
+    /// The ticks since holding began. The shard's own tick count is not used, because the replica may move to a shard with
+    /// another count.
     pub ticks: u64,
 }
 
@@ -101,15 +108,17 @@ impl HeldProposals {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether pacing is active, and the group has more than a quarter of the append size limit in flight. A proposal counts
-    /// in `uncommitted_bytes` until it is applied.
+    /// Whether pacing is not paused, and both conditions for holding proposals are met. `turn` holds the state that a shard's
+    /// replicas share.
+    ///
+    /// Despite its name, `uncommitted_bytes` counts a proposal until it is applied.
     fn must_hold_proposals(&self, turn: &Turn<P, R>) -> bool {
         let is_paused = turn.ticks < self.pacing_resumes_at;
         let is_log_shared = turn.ticks < turn.log_sharing.shared_until;
         !is_paused && is_log_shared && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
     }
 
-    /// Passes a local or forwarded proposal to Raft, or holds it back.
+    /// Passes a local or forwarded proposal to Raft, or holds it. It is always held if earlier ones are, so that the order is kept.
     pub(super) fn propose_or_hold(&mut self, turn: &mut Turn<P, R>, input: Input, bytes: usize) {
         if self.held_proposals.is_none() && !self.must_hold_proposals(turn) {
             return self.step(turn, input);
@@ -121,10 +130,13 @@ impl<P, R> Replica<P, R> {
             arrival_tick: held_proposals.ticks,
         });
         held_proposals.bytes += bytes;
-        self.mark_dirty(turn); // the shard then visits this replica at the end of its current loop iteration
+        self.mark_dirty(turn); // the shard then tries to release the proposals at the end of its current loop iteration
     }
 
-    /// Passes on as many held proposals as pacing allows. Pauses pacing if it is too slow, or if it holds too many bytes.
+    /// Releases as many held proposals as pacing allows.
+    ///
+    /// If pacing delays the group too much, or if the held bytes take the group over its limit on uncommitted bytes, pacing is
+    /// paused. All proposals are then released.
     pub(super) fn release_held_proposals(&mut self, turn: &Turn<P, R>) {
         let Some(mut held_proposals) = self.held_proposals.take() else {
             return;

@@ -1,10 +1,13 @@
-//! Repairs a replica whose state is damaged or whose log cannot be read.
+//! Repairs a replica whose state (the data of its state machine) is damaged, or whose log cannot be read.
 //!
 //! The **apply stage**, the worker that applies committed entries, reports when the state machine fails at an entry. The replica
-//! then tries these remedies in order. It goes to the next one if the state fails again without getting past that entry.
+//! then tries these remedies in order. It goes to the next one if the state machine fails again without getting past that entry.
 //! 1. It restores its own snapshot, and replays its log.
 //! 2. It gets a snapshot from a peer.
-//! 3. It waits, and then starts again at step 1. The wait doubles in each round. A new round also starts if no snapshot arrives.
+//! 3. It waits.
+//!
+//! One pass through the remedies is a **round**. A timer runs while the replica waits, either in step 3 or for a peer's snapshot.
+//! When the timer expires, the next round starts at step 1, with twice the timeout.
 //!
 //! The replica serves no requests during a repair, and leads only while no other member can. Other groups are unaffected.
 //!
@@ -21,7 +24,7 @@ use crate::raft::effects::{Input, Snapshot};
 use crate::state_machine::{GroupError, Withdrawal};
 use crate::types::{Index, Term};
 
-/// The election timeouts before the second round of remedies. The wait doubles with each round.
+/// The wait before the second round of remedies, in election timeouts. The wait doubles with each round.
 const FIRST_WAIT_ELECTION_TIMEOUTS: u32 = 8;
 /// The maximum number of times that the wait doubles.
 const MAX_DOUBLINGS: u32 = 6;
@@ -59,7 +62,7 @@ impl From<Withdrawal> for Failure {
 }
 
 impl Failure {
-    /// Converts the failure to the error that events and status reports contain.
+    /// Converts the failure to the public error type, which events and status reports use.
     pub(super) fn to_error(&self) -> GroupError {
         match self {
             Self::State(error) => error.clone(),
@@ -98,6 +101,7 @@ impl Failures {
     /// Chooses and records the remedy for a failure at `index`.
     fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last_attempt) {
+            // The data needs a newer release of this program, so no snapshot can help.
             (GroupError::NewerVersion(_), _) => Remedy::Wait,
             (GroupError::Damaged(_), Some((failed_index, tried))) if index <= failed_index => {
                 match tried {
@@ -130,7 +134,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Returns the newest local snapshot from which the log can be replayed. An uncompacted log can start from the empty state.
+    /// Returns the newest local snapshot from which the log can be replayed. If there is none and the log has never been
+    /// compacted, returns an empty snapshot at index 0.
     fn snapshot_to_replay_from(&self) -> Option<Snapshot> {
         let last_compacted = self.raft.log().first().prev();
         let newest = self
@@ -152,11 +157,12 @@ impl<P, R> Replica<P, R> {
     /// If a snapshot is already replacing the state, the failure concerns the old state, and the group just resumes. No entry is
     /// submitted to the apply stage before the new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
-        // A witness is a voter without entry payloads or state. For a witness, the report concerns the state that it had earlier.
+        // A witness is a voter without entry payloads or state. Its report concerns the state from before it became a witness.
+        // `awaits_state` holds while the replica needs a snapshot or restores one.
         if self.is_witness || self.awaits_state() {
             if self.raft.log().is_state_missing() {
-                // Raft may know only of an unreadable entry, which a leader can overwrite. It must learn that the state has failed
-                // too. `None` means that the new state must come from a peer.
+                // The Raft core may be waiting for a snapshot only because an entry is unreadable. That wait would end if a leader
+                // overwrote the entry, so the core must learn that the state has failed too. `None` requests a peer's snapshot.
                 self.step(turn, Input::StateLost(None));
             }
             turn.out.apply.push(ApplyTask::Resume(self.group));
@@ -175,6 +181,7 @@ impl<P, R> Replica<P, R> {
     ) {
         let failures = &mut self.transitions().failures;
         let remedy = failures.next_remedy(index, &error);
+        // Only damage is retried. Data of a newer release stays unusable until this node is upgraded.
         let may_be_transient = matches!(error, GroupError::Damaged(_));
         failures.wait_ticks = if may_be_transient {
             failures.next_wait_ticks(turn)
@@ -202,8 +209,9 @@ impl<P, R> Replica<P, R> {
         self.stop_serving(turn, error);
     }
 
-    /// Counts a tick of the wait, and begins the next round of remedies at its end.
+    /// Advances the timer by one tick, and begins the next round of remedies when it expires.
     pub(super) fn maybe_retry_repair(&mut self, turn: &mut Turn<P, R>) {
+        // `has_transition` tests the predicate without allocating `transitions`.
         if !self.has_transition(|transitions| transitions.failures.wait_ticks > 0) {
             return;
         }
@@ -233,7 +241,7 @@ impl<P, R> Replica<P, R> {
     ) {
         self.transitions().held_apply_tasks = None;
         self.raft.discard_witness_entries(added_at);
-        self.raft.evict_entries(); // missing payloads are detected only on a read from disk, not from the cache
+        self.raft.evict_entries(); // empties the entry cache, because only a read from disk detects missing payloads
         self.step(turn, Input::StateLost(None));
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
         self.stop_serving(turn, error);
@@ -251,7 +259,7 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
     }
 
-    /// Handles an entry that the log cannot read.
+    /// Handles an entry that the log cannot read. The Raft core already knows of it, and awaits a snapshot if the entry is unapplied.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
         if self.awaits_state() {
@@ -269,7 +277,7 @@ impl<P, R> Replica<P, R> {
 
     /// Compacts unreadable entries once a snapshot covers them. Until then, their log file and all later ones stay on the disk.
     pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
-        let unreadable = self.raft.log().unreadable();
+        let unreadable = self.raft.log().unreadable(); // the last unreadable index, or zero if there is none
         let is_covered = self.is_witness || unreadable <= self.snapshots.durable_index();
         if unreadable > Index::ZERO && is_covered {
             self.compact(turn, unreadable);

@@ -1,12 +1,19 @@
-//! Decides how long a replica keeps data that only its peers need: snapshot files, and entries that its durable state covers.
+//! Decides when a replica deletes its snapshot files, and the log entries that only its peers still need.
 //!
-//! A leader delays compaction while a live peer needs the entries, up to the node's limit for them ([`PeerBudget`]). Otherwise:
+//! A replica no longer needs an entry once its *state* (the group's data in the state machine) is durable up to that entry. A
+//! leader still delays compaction while a live peer needs the entry. Otherwise:
 //! 1. A peer receives a large snapshot, which takes minutes.
 //! 2. The log is compacted beyond that snapshot meanwhile.
 //! 3. The peer needs another snapshot, and the cycle repeats.
 //!
-//! The entries that are kept only for peers are the group's **backlog**. A **sweep** visits the replicas that retain data, about
-//! once a second, and deletes what is no longer needed. It does not wake idle groups.
+//! The entries that are kept only for peers are the group's **backlog**. [`PeerBudget`] limits the backlogs of the whole node.
+//!
+//! A new snapshot file is a **loan** from the node's [account of free disk space](crate::space). The account treats the file's
+//! bytes as free, and **recalls** the loan when it needs them. The file must then be deleted. A replica that needs the file to
+//! repair its own state tries to end the loan, after which the bytes count as used.
+//!
+//! About once a second, a **sweep** visits the replicas that retain data, and deletes what is no longer needed. Each shard (an
+//! event loop that runs many groups) sweeps its own replicas. A sweep does not wake idle groups.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -28,12 +35,13 @@ const FILE_GRACE: Duration = Duration::from_secs(15);
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
 /// A peer counts as dead after this many election timeouts of silence.
 pub(super) const LIVE_PEER_ELECTION_TIMEOUTS: u32 = 1;
-/// A peer that was sent a snapshot counts as dead after this many election timeouts of silence. A transfer delays its responses.
+/// Replaces [`LIVE_PEER_ELECTION_TIMEOUTS`] after a snapshot was sent, because the transfer delays the peer's responses.
 const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// The parameters of one sweep, which are the same for all replicas.
 #[derive(Clone, Copy)]
 struct Sweep {
+    /// The time between two sweeps.
     period: Duration,
     /// How long an unused file stays.
     grace: Duration,
@@ -44,7 +52,7 @@ struct Sweep {
 /// The entries and files that one replica retains.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
-    /// The log is compacted up to this entry once no peer needs it. The state is durable up to it.
+    /// The index up to which the log will be compacted once no peer needs the entries.
     compaction_target: Index,
     /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
     newest_file_index: Index,
@@ -54,8 +62,7 @@ pub(super) struct Retention {
     idle_sweeps: u32,
     /// Whether a peer was sent a snapshot, and has not caught up yet.
     was_snapshot_sent: bool,
-    /// Whether a file may still be a **loan** from the node's [account of free disk space](crate::space). A new snapshot file
-    /// starts as a loan: the account treats its bytes as free, and demands its deletion when it needs them.
+    /// Whether one of the replica's files may still be a loan.
     may_be_loan: bool,
 }
 
@@ -89,7 +96,7 @@ impl Retention {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Compacts the log up to `end`, or as far as the peers allow. The sweeps do the rest.
+    /// Compacts the log up to `end`, but keeps the entries that live peers need. Later sweeps compact those.
     pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
         self.retention.compaction_target = self.retention.compaction_target.max(end);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
@@ -110,7 +117,10 @@ impl<P, R> Replica<P, R> {
             || self.has_unneeded_file(turn)
     }
 
-    /// For each live peer, the index after which it needs the log. A peer that awaits a snapshot continues from the newest one.
+    /// Returns, for each live peer, the index after which it needs the log.
+    ///
+    /// That is the peer's own position, if the log can continue from there. Otherwise the peer needs a snapshot, and it is the index
+    /// of the newest snapshot. If the log cannot continue from that either, the peer is omitted.
     fn needed_indexes(&self) -> impl Iterator<Item = Index> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
@@ -135,11 +145,12 @@ impl<P, R> Replica<P, R> {
             .min(self.snapshots.durable_index())
     }
 
+    /// Whether the log has entries that only peers need. A replica that waits for its state to be restored has no backlog.
     fn has_backlog(&self) -> bool {
         self.compaction_target() >= self.raft.log().first() && !self.awaits_state()
     }
 
-    /// Compacts the backlog, but not beyond `needed_index`. Returns whether the log became shorter.
+    /// Compacts the backlog, but keeps the entries after `needed_index`. Returns whether the log became shorter.
     fn compact_backlog_up_to(&mut self, turn: &mut Turn<P, R>, needed_index: Index) -> bool {
         let first = self.raft.log().first();
         if self.has_backlog() && needed_index >= first {
@@ -148,6 +159,7 @@ impl<P, R> Replica<P, R> {
         self.raft.log().first() > first
     }
 
+    /// Returns the backlog's size for the [`PeerBudget`], or `None` if there is no backlog.
     fn backlog(&self, turn: &Turn<P, R>) -> Option<Backlog> {
         self.has_backlog().then(|| {
             let (first, last) = (self.raft.log().first(), self.compaction_target());
@@ -168,6 +180,7 @@ impl<P, R> Replica<P, R> {
     /// Compacts the entries that only the slowest peer needs. Returns whether the log became shorter.
     fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
+        // The slowest peer needs the log from its first entry on. Find the next slowest, which permits some compaction.
         let next = self
             .needed_indexes()
             .filter(|&needed_index| needed_index >= first)
@@ -180,15 +193,17 @@ impl<P, R> Replica<P, R> {
         has_compacted
     }
 
-    /// Whether the replica has a snapshot file that its own state does not depend on.
+    /// Whether the replica has a snapshot file that its own state does not depend on. There are two cases:
+    /// - The file is newer than the replica's own snapshot, because it was received but not installed.
+    /// - The replica needs no file at all (`saves_by_flush`): a flush makes its state durable, and a peer can replace that state.
     fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
         let last = self.retention.newest_file_index;
         last > self.snapshots.index() || (last > Index::ZERO && self.saves_by_flush(turn))
     }
 
-    /// Whether another voter is known to have the state up to `index`. Checking only the membership would be unsafe:
-    /// 1. An imported group gets a second voter, which fails before its snapshot arrives.
-    /// 2. The file is deleted.
+    /// Whether another voter is known to have the state up to `index`. It is not enough that the membership lists another voter:
+    /// 1. A group that was imported from a snapshot file gets a second voter, which fails before it receives that snapshot.
+    /// 2. This replica deletes the file.
     /// 3. Damage to this replica's state can no longer be repaired.
     fn other_voter_has_state(&self, index: Index) -> bool {
         let raft = &self.raft;
@@ -207,7 +222,8 @@ impl<P, R> Replica<P, R> {
         self.pass_skipped_ticks(turn.ticks);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
-        // A file that its peer keeps refusing does not count as in use while another snapshot waits for disk space.
+        // A transfer stalls if the peer keeps refusing the file. That file does not count as in use while another snapshot waits
+        // for disk space.
         let must_free_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
         let is_file_in_use = (self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS)
             && !must_free_space)
@@ -229,14 +245,16 @@ impl<P, R> Replica<P, R> {
     /// Deletes the replica's snapshot files if they are no longer needed, or if their disk space is needed for something else.
     fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, file_index) = (self.raft.log(), self.retention.newest_file_index);
-        // A file that is ahead of the state may still be installed. During a write of the replica's metadata (its description), a
-        // file may hold the only durable copy of the membership.
+        // Nothing is deleted in two cases:
+        // - The file is ahead of the state, and may still be installed.
+        // - The replica's metadata (its description) is being written, so the file may hold the only durable copy of the membership.
         if file_index > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
             return;
         }
         let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
+        // A file is obsolete if the log has been compacted beyond it, so that no replica can continue from it.
         let is_obsolete = file_index < log.first().prev();
         let account = &turn.peer_budget.account;
         let should_delete = if account.is_recalled(self.group) {
@@ -245,7 +263,8 @@ impl<P, R> Replica<P, R> {
             // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
             is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(file_index))
         } else if self.has_unneeded_file(turn) {
-            self.save_fallback(turn); // writes a new file, which replaces both the uninstalled file and the replica's own
+            // The newest file was received but not installed. Write a new file, which replaces both it and the replica's own.
+            self.save_fallback(turn);
             false
         } else if self.retention.may_be_loan && !idle.is_zero() {
             // The replica needs the file to repair its own state, so the file should stop being a loan. If the disk has too little
@@ -253,12 +272,14 @@ impl<P, R> Replica<P, R> {
             self.retention.may_be_loan = !account.end_loans(self.group);
             self.retention.may_be_loan && idle >= sweep.grace
         } else {
-            // An outdated file is deleted only to make space for a new one.
+            // Otherwise only an obsolete file is deleted, and only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
         };
+        // If the state machine loses its state at a restart, the file is the only durable copy, and must stay.
         if !should_delete || !turn.is_state_persistent {
             return;
         }
+        // The state must be durable before the files are deleted. A state that was restored from this file already is.
         if file_index == self.retention.restored && self.failure().is_none() {
             self.delete_restored_files(turn, file_index);
         } else {
@@ -320,6 +341,7 @@ impl<P, R> Shard<P, R> {
         self.turn
             .peer_budget
             .report_waiting_for_space(self.id, waiting);
+        // Each pass gives up one more peer of each group that exceeds the budget.
         while self.enforce_budget() {}
     }
 

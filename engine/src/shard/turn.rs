@@ -3,8 +3,8 @@
 //! A shard is an event loop that runs many Raft groups, and a **turn** is one iteration of that loop. [`Turn`] holds the settings,
 //! the time, the shared budgets, and the output of the current turn. Most of its fields keep their values between turns.
 //!
-//! Each replica has a **core**, which implements the Raft protocol without I/O. A separate worker, the **apply stage**, applies the
-//! committed entries.
+//! Each replica has a **core**, which implements the Raft protocol without I/O. The core returns its **effects** instead: the writes,
+//! messages and committed entries that the shard must handle. A separate worker, the **apply stage**, applies those entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,9 +42,10 @@ pub(super) struct Turn<P, R> {
     pub log: Arc<dyn Log>,
     /// Whether the state machine's flushed state survives a restart.
     pub is_state_persistent: bool,
-    /// The size of a group's snapshot, as the state machine estimates it.
+    /// Asks the state machine for the estimated size of a group's snapshot.
     pub estimate_snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
-    /// Asks the state machine whether a command is only maintenance. A log with no other commands holds no client data.
+    /// Asks the state machine whether a command is internal, and carries no client data. A replica with only such commands can be
+    /// deleted without loss.
     pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
     pub ticks: u64,
@@ -56,16 +57,17 @@ pub(super) struct Turn<P, R> {
     pub log_space: Room,
     /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
     pub is_over_uncommitted_budget: bool,
-    /// Whether several groups have written to the log recently. A leader then delays the proposals of a busy group.
+    /// Tracks whether several groups have written to the log recently. If so, a leader delays the proposals of a busy group, so
+    /// that this group does not crowd out the others.
     pub log_sharing: LogSharing,
     /// The error that has permanently stopped the shard. The shard then acknowledges and serves nothing.
     pub fatal_error: Option<LogError>,
-    /// The next request number. It starts at a random value, so that a response to a request from before a restart is not
-    /// mistaken for a response to a new one.
+    /// The number that identifies the next proposal, read or membership change. It starts at a random value, so that a response to a
+    /// request from before a restart is not mistaken for a response to a new one.
     pub next_request: u64,
     /// Replicas whose effects are collected at the end of the turn.
     pub dirty: Vec<GroupId>,
-    /// Replicas with configuration changes that the next turn passes to the core.
+    /// Replicas with committed configuration changes that the next turn passes to the core.
     pub groups_to_reconfigure: BTreeSet<GroupId>,
     /// Replicas that the next turn deletes. The node keeps the given membership as the record of each removal.
     pub scheduled_removals: BTreeMap<GroupId, Membership>,
@@ -77,7 +79,7 @@ pub(super) struct Turn<P, R> {
     pub tick_scheduler: TickScheduler,
     /// Detects peers that have sent nothing for an election timeout.
     pub silence: SilenceDetector,
-    /// The scheduled requests for the leadership of groups that prefer this node.
+    /// If this node is a group's preferred leader, it asks the current leader for a transfer. This field schedules those requests.
     pub leadership_requests: LeadershipRequests,
     /// Counts and limits the groups that this node leads.
     pub leader_balance: Arc<Mutex<LeaderBalance>>,
@@ -89,7 +91,7 @@ pub(super) struct Turn<P, R> {
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
     pub observer: Option<Arc<dyn super::scenarios::Observer>>,
-    /// The total size of the uncommitted proposals in the groups that this shard leads.
+    /// The total size of the proposals that this shard's leaders have accepted and not yet applied, including committed ones.
     pub uncommitted_bytes: usize,
     /// Entries that are being read from the log.
     pub fetches: Fetches,
@@ -97,13 +99,14 @@ pub(super) struct Turn<P, R> {
     pub apply_budget: ApplyBudget,
     /// The budget for cached log entries.
     pub cache_budget: CacheBudget,
-    /// Running snapshot transfers whose start event has been emitted.
+    /// The ids of the running snapshot transfers whose start event has been emitted.
     pub running_transfers: BTreeSet<Travelling>,
-    /// Replicas that keep entries or files for peers. A periodic sweep checks whether they still must ([`super::retention`]).
+    /// Replicas that keep old entries or snapshot files for lagging peers. A periodic *sweep* checks whether the peers still need
+    /// them ([`super::retention`]).
     pub groups_to_sweep: BTreeSet<GroupId>,
     /// The node's limits on the entries and snapshot files that are kept for peers.
     pub peer_budget: Arc<PeerBudget>,
-    /// The number of requests for disk space that the node had refused at the last sweep. An increase means that space is low.
+    /// The node's count of refused disk space reservations, as read at the last sweep. An increase since then means that space is low.
     pub space_refusals_seen: u64,
     /// The state that is shared with the node's control plane, which is the layer that manages its groups.
     pub supervision: Arc<Supervision>,
@@ -181,6 +184,7 @@ impl<P, R> Turn<P, R> {
     /// Starts a turn. Free space and budgets are sampled once, so that all groups of the turn see the same values.
     pub fn begin(&mut self) {
         self.log_space = self.log.room();
+        // If several groups have written since the last turn, the log counts as shared for one election timeout.
         let shared_until = self.ticks + u64::from(self.limits.election_ticks);
         self.log_sharing
             .update(&self.supervision.log_writers, shared_until);
@@ -188,7 +192,8 @@ impl<P, R> Turn<P, R> {
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
-    /// Returns whether the log has space for new entries of this group. Some groups may use space that is reserved for a full disk.
+    /// Returns the state of the log's space for new entries of this group. The result can differ from `log_space`, because some
+    /// groups are treated as full, and some may use a reserve when the disk is full.
     pub fn log_space_for(&self, group: GroupId) -> Room {
         if self.groups_treated_as_full.contains(&group) {
             Room::Full

@@ -1,7 +1,7 @@
 //! [`Claim`], a writer's reservation of disk space.
 //!
 //! Several writers share one volume. If each only checked the free space before it started, they could overfill the volume together.
-//! A writer therefore reserves its bytes with the volume's [`Account`] first:
+//! A writer therefore first reserves its bytes with the [`Account`], which tracks the volume's free space:
 //!
 //! 1. It gets a claim from the account, and calls [`Claim::extend`] if it needs more space.
 //! 2. It calls [`Claim::on_written`] as it writes, and [`Claim::on_finished`] when its file is complete.
@@ -19,7 +19,7 @@ use super::{Account, NoRoom, Priority};
 #[derive(Debug)]
 pub struct Claim {
     account: Arc<Account>,
-    /// The key of this claim's record in the account's ledger, which holds all its figures.
+    /// The key of this claim's record in the account's table (its `ledger`). That record holds the reserved and the written bytes.
     id: u64,
 }
 
@@ -29,8 +29,8 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Reserves `bytes` more. Fails if that would leave less free space than work of this priority must leave. Queries the file
-    /// system, and may block.
+    /// Reserves `bytes` more. Each priority must leave some space free for more important work, and the call fails if too little
+    /// would remain. Queries the file system, and may block.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
@@ -54,7 +54,8 @@ impl Claim {
 
     /// Records that the file is complete, and releases the reserved bytes that were not written.
     ///
-    /// A received snapshot still has to be installed, which makes the state machine's files grow. Those bytes stay reserved.
+    /// A received snapshot still has to be installed, which makes the state machine's files grow by `growth_bytes`. That many bytes
+    /// stay reserved.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.update(self.id, |record| {
             record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);

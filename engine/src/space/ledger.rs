@@ -1,9 +1,11 @@
-//! The figures from which an [`Account`](super::Account) decides whether a write fits on the disk.
+//! The bookkeeping of an [`Account`](super::Account), which tracks a volume's free space and decides whether a write fits.
 //!
 //! The [`Ledger`] holds the last measurement of the volume, and a record of each [`Claim`]: space that a writer has reserved. It
 //! also keeps running totals of the claims, so that a decision does not have to scan them.
 //!
-//! A *loan* is the claim for a snapshot file, which the account can revoke when space is short ([`super::loans`]).
+//! A *loan* is the claim for a snapshot file. The account can revoke a loan when space is short ([`super::loans`]).
+//!
+//! The volume's *reserve* is an amount of free space that ordinary log entries must leave for more important writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -21,7 +23,7 @@ pub(super) struct Ledger {
     pub claims: ClaimTable,
     /// The loans that were granted for files whose writing has not started. The file's writer looks its loan up here.
     pub unstarted_loans: BTreeMap<GroupId, Weak<Claim>>,
-    /// The groups that cannot commit without this node, so that their entries may use the volume's reserve of free space.
+    /// The groups that cannot commit without this node. Their log entries may use the reserve.
     pub dependent_groups: Arc<BTreeSet<GroupId>>,
     /// The number of claims that were refused.
     pub refusals: u64,
@@ -73,6 +75,7 @@ pub(super) struct ClaimRecord {
 }
 
 impl ClaimRecord {
+    /// The claim's total size, written or not.
     pub fn bytes(&self) -> u64 {
         self.unwritten_bytes + self.written_bytes
     }
@@ -84,9 +87,10 @@ pub(super) struct Totals {
     pub unwritten_bytes: u64,
     /// The written bytes of loans.
     pub lent_bytes: u64,
-    /// The number of large loans. A loan is large if it exceeded 1/32 of the volume's reserve of free space when it was granted.
+    /// The number of large loans, which exceeded 1/32 of the reserve when they were granted. Large loans are limited by their number,
+    /// and small ones by their total size.
     pub large_loans: u64,
-    /// The total size of the other loans.
+    /// The total size of the small loans.
     pub small_loan_bytes: u64,
 }
 

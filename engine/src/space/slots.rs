@@ -1,4 +1,4 @@
-//! Limits the number of snapshot files that wait for their transfer to each peer.
+//! Limits the number of snapshot files that wait for their transfer to each peer. A *slot* is the permit for one such file.
 //!
 //! A snapshot file is written only when its transfer is about to start. A file that waited behind a thousand others would occupy
 //! disk space for all that time, and would keep its group's log from being compacted.
@@ -12,7 +12,8 @@ use crate::types::NodeId;
 
 /// This many files may always wait for one peer: the transport sends three at a time, and one more is written meanwhile.
 const MAX_FILES: u32 = 4;
-/// Small files are sent faster than they are written, so more of them may wait, up to this total size.
+/// More than `MAX_FILES` files may wait while their total size is below this, because small files are sent faster than they are
+/// written.
 const MAX_QUEUED_BYTES: u64 = 16 << 20;
 /// A smaller file counts as this size, which bounds the number of tiny files.
 const MIN_FILE_BYTES: u64 = 64 << 10;

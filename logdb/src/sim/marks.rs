@@ -1,10 +1,10 @@
-//! A log observer that records its notifications, for tests and simulators that drive the writer themselves.
+//! A log observer that records its notifications, for tests and simulators that run the log's writer step by step.
 
 use multiraft_engine::traits::{LogError, LogObserver};
 use multiraft_engine::types::{GroupId, Index};
 use parking_lot::Mutex;
 
-/// Stores the log's notifications ("marks") until the caller takes them.
+/// Stores the notifications that the log sends to its observer, until the caller takes them.
 #[derive(Default)]
 pub struct Marks {
     durable: Mutex<Vec<(u32, u64)>>,
@@ -32,7 +32,8 @@ impl LogObserver for Marks {
 }
 
 impl Marks {
-    /// Returns the shard and the ticket (the shard's sequence number) of each append reported as durable since the last call.
+    /// Returns the shard and the ticket of each append that was reported as durable since the last call. A shard is one of the
+    /// engine's event loops, and a ticket is the sequence number that the shard gave to its append.
     pub fn take_durable(&self) -> Vec<(u32, u64)> {
         std::mem::take(&mut self.durable.lock())
     }

@@ -1,5 +1,9 @@
 //! The list of snapshot files, and all operations that create, rename or delete one.
 //!
+//! A file is written under a temporary name, and is *published* by a rename to its final name. It is then *listed*, which means that
+//! readers can open it. A corrupt file is *set aside*: it is unlisted, renamed and kept for diagnosis. The diagram shows the
+//! snapshot of group 7 at index 90. The number 3 makes the temporary name unique.
+//!
 //! ```text
 //! begin ─▶ 7-90-3.snap.tmp ─ write, sync ─▶ publish: rename, sync the directory ─▶ listed
 //!              │ any error, or dropped                                               │ remove_others
@@ -54,15 +58,17 @@ struct Table {
     damaged: BTreeMap<GroupId, Index>,
     /// The temporary files, by the number in their names.
     unfinished: BTreeMap<u64, Unfinished>,
-    /// The unlisted files that have a final name, because both the directory's sync and their deletion failed.
+    /// The files that a failed `publish` has left behind: the directory's sync failed after the rename, and so did the file's deletion.
+    /// They have a final name, but are not listed.
     stray: BTreeSet<(GroupId, Index)>,
-    /// The groups that have had a file with a final name since their last removal. Their removal must sync the directory, because
-    /// a crash could otherwise bring such a file back.
+    /// The groups that have had a file with a final name since all their files were last deleted. The removal of such a group must
+    /// sync the directory, because a crash could otherwise bring that file back.
     groups_with_files: BTreeSet<GroupId>,
     next_number: u64,
 }
 
 impl Table {
+    /// Returns a new unique number, for a temporary name or a `serial`.
     fn number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
@@ -121,6 +127,7 @@ impl Origin {
     }
 }
 
+/// The error text for a file with a newer format version. Such a file is intact, so it is not set aside.
 const NEWER: &str = "a newer program wrote it";
 
 impl Files {
@@ -161,6 +168,7 @@ impl Files {
     pub(super) fn newest(&self) -> Vec<(GroupId, Snapshot)> {
         let table = self.table.lock();
         let all = table.listed_files.iter();
+        // The indexes ascend, so the map keeps each group's newest file.
         let newest: BTreeMap<_, _> = all.map(|((group, _), listed)| (*group, listed)).collect();
         let newest = newest.into_iter();
         newest
@@ -243,7 +251,8 @@ impl Files {
         }
     }
 
-    /// Creates a file under a temporary name, if the volume has space for it. `announced_bytes` is the length of a peer's file.
+    /// Creates a file under a temporary name, if the volume has space for it. `announced_bytes` is the file's length if a peer sends
+    /// it, and `None` if this node writes its own snapshot.
     pub(super) fn begin(
         self: &Arc<Self>,
         header: &Header,
@@ -305,7 +314,7 @@ impl Files {
         let name = Name::Complete(group, index).file_name();
         self.table.lock().groups_with_files.insert(group);
         self.disk.rename(from, &name)?;
-        temporary.name = None;
+        temporary.name = None; // dropping `temporary` now deletes nothing
         // Without this sync: 1. the log compacts the entries; 2. power fails; 3. the snapshot is gone too.
         if let Err(error) = self.disk.sync_dir() {
             // If the deletion fails too, the next start may find a complete and valid snapshot, which is harmless.
@@ -342,8 +351,8 @@ impl Files {
         self.rename_damaged(group, index, what);
     }
 
-    /// Renames a corrupt file to keep it for diagnosis, in place of the group's previous one. The rename need not be
-    /// durable: under its old name, the file is detected as corrupt again.
+    /// Renames a corrupt file to keep it for diagnosis. A group keeps only its latest corrupt file. The rename need not be durable:
+    /// under its old name, the file is detected as corrupt again.
     fn rename_damaged(&self, group: GroupId, index: Index, what: &'static str) {
         self.metrics.damaged.inc();
         let (from, to) = (Name::Complete(group, index), Name::Damaged(group, index));
@@ -367,13 +376,18 @@ impl Files {
         }
     }
 
-    /// Implements [`multiraft_engine::snapshot::SnapshotStore::remove_others`]. Deletes nothing if `keep` is not
-    /// listed: the caller has not yet learned that this file is corrupt, and may need the others.
+    /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes. `None` deletes them all, for a
+    /// group that is removed. Implements [`multiraft_engine::snapshot::SnapshotStore::remove_others`].
     ///
-    /// The directory is synced only if all snapshots are deleted, or one that is newer than `keep`. In other cases a crash may
-    /// bring an older snapshot back. That is harmless, because the newest one is used and was already durable, and the next
-    /// call deletes the old one again. A removed group's snapshots must never come back. Otherwise: 1. the group is
-    /// removed; 2. power fails; 3. a new group with that id finds a state that it never had.
+    /// Deletes nothing if the file at `keep` is not listed. The caller has then not yet learned that this file is corrupt, and may
+    /// need the others.
+    ///
+    /// A crash can undo a deletion unless the directory is synced. It is synced in two cases:
+    /// - `keep` is `None`. A new group with the same id could otherwise find a state that it never had.
+    /// - A deleted snapshot is newer than `keep`. If it came back, it would be used as the newest.
+    ///
+    /// An older snapshot that comes back is harmless. The newest one is used and was already durable, and the next call deletes the
+    /// older one again.
     pub(super) fn remove_others(
         &self,
         group: GroupId,

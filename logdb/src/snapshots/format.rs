@@ -12,13 +12,14 @@
 //! - The header's checksum covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
 //!   versions, so that a newer file can be distinguished from a corrupt one.
 //! - A chunk's checksum is seeded with the group, index, term and chunk number. It therefore detects a chunk or trailer from
-//!   another position or snapshot. Only the file checksum distinguishes two different states with the same group, index and term,
-//!   which a correct state machine never produces.
-//! - The file is byte for byte the same on all nodes, and is sent to peers unchanged.
+//!   another position or snapshot.
 //! - The *file checksum* is the CRC-32 of all bytes, including the trailer. The writer computes it while writing. A reader needs
-//!   only the trailer: it starts from the CRC stored there, and adds the trailer's own bytes.
-//! - The trailer's CRC must not directly follow the bytes that it covers. The CRC-32 of any data followed by its own CRC-32 is a
-//!   constant, so all files would have the same file checksum.
+//!   only the trailer: it starts from the CRC of all bytes before the trailer, which is stored there, and adds the trailer's own bytes.
+//! - Only the file checksum distinguishes two different states with the same group, index and term. A correct state machine never
+//!   produces such states.
+//! - The trailer stores its CRC of the preceding bytes last, and must not store it directly after those bytes. The CRC-32 of any data
+//!   followed by its own CRC-32 is a constant, so all files would then have the same file checksum.
+//! - The file is byte for byte the same on all nodes, and is sent to peers unchanged.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -45,7 +46,7 @@ pub(crate) const CHUNK_HEAD_BYTES: usize = 9;
 /// Bytes of the trailer.
 pub(crate) const TRAILER_BYTES: usize = CHUNK_HEAD_BYTES + TRAILER_CONTENT_BYTES;
 const TRAILER_CONTENT_BYTES: usize = 20;
-/// The carriage return reveals a file that was copied in text mode.
+/// The first bytes of every file. The carriage return reveals a file that was copied in text mode.
 const MAGIC: u64 = u64::from_le_bytes(*b"MRSNAP\r\n");
 /// The offset of the header's checksum.
 const CRC_AT: usize = 36;
@@ -93,13 +94,13 @@ impl Header {
         if (&head[..]).get_u64_le() != MAGIC {
             return Err(FormatError::Damaged("it does not begin like a snapshot"));
         }
-        let length = (&head[CRC_AT - 4..]).get_u32_le();
+        let length = (&head[CRC_AT - 4..]).get_u32_le(); // the field before the checksum
         let length = usize::try_from(length).ok();
         let length = length.filter(|length| *length <= MAX_MEMBERSHIP_BYTES);
         length.ok_or(FormatError::Damaged("its membership is too long"))
     }
 
-    /// Decodes and verifies a complete header.
+    /// Decodes and verifies a complete header. `head` is its fixed part, and `membership` is the rest.
     pub(crate) fn decode(
         head: &[u8; HEADER_BYTES],
         membership: &[u8],
@@ -107,7 +108,7 @@ impl Header {
         if (&head[CRC_AT..]).get_u32_le() != header_crc(&head[..CRC_AT], membership) {
             return Err(FormatError::Damaged("header checksum mismatch"));
         }
-        let mut fields = &head[8..];
+        let mut fields = &head[8..]; // skips the magic
         let version = fields.get_u32_le();
         if SNAPSHOT_FORMAT_VERSION < version {
             return Err(FormatError::Newer(version));
@@ -201,7 +202,8 @@ impl Seed {
         hasher.finalize()
     }
 
-    /// Writes the length, kind and checksum of chunk `number`. `chunk` holds space for these fields, followed by the content.
+    /// Fills in a chunk's length, kind and checksum. `chunk` holds space for these fields, followed by the content. `number` is the
+    /// count of chunks before this one.
     #[expect(
         clippy::indexing_slicing,
         clippy::expect_used,
@@ -226,7 +228,7 @@ pub(crate) struct ChunkHead {
 }
 
 impl ChunkHead {
-    /// Reads a head and checks its length against the limit of its kind.
+    /// Decodes a chunk's head, and checks the content's length against the limit for its kind.
     pub(crate) fn decode(head: [u8; CHUNK_HEAD_BYTES]) -> Result<Self, FormatError> {
         let mut fields = &head[..];
         let length = usize::try_from(fields.get_u32_le());
@@ -250,7 +252,7 @@ impl ChunkHead {
     }
 }
 
-/// The last chunk of a file, which holds its length, chunk count and checksum.
+/// The last chunk of a file. It holds the file's length, its chunk count, and the CRC of all earlier bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Trailer {
     /// Bytes of the file, header and trailer included.

@@ -1,11 +1,11 @@
 //! The names of snapshot files. They are built only from numbers, so no text from a peer or a state machine becomes a path.
 //!
 //! ```text
-//! 7-12345.snap            group 7, last entry 12345: complete and durable
+//! 7-12345.snap            a complete and durable snapshot of group 7, up to index 12345
 //! 7-12345.snap.damaged    corrupt, and kept for diagnosis; at most one for each group
-//! 7-12345-3.snap.tmp      being written; 3 is unique within the process; deleted at the next start
+//! 7-12345-3.snap.tmp      being written; the serial number 3 is unique within the process; a leftover is deleted at the next start
 //! ```
-//! A group therefore has at most one complete file for each index. Files with other names are ignored.
+//! A complete file's name has no serial number, so a group has at most one for each index. Files with other names are ignored.
 
 use multiraft_engine::types::{GroupId, Index};
 
@@ -13,7 +13,7 @@ const COMPLETE: &str = ".snap";
 const DAMAGED: &str = ".snap.damaged";
 const TEMPORARY: &str = ".snap.tmp";
 
-/// A parsed file name.
+/// A parsed file name: the group, the snapshot's last index, and for a temporary file its serial number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Temporary(GroupId, Index, u64),

@@ -1,8 +1,12 @@
 //! The file `OWNER`, which binds a snapshot directory to the incarnation (the random id) of one log.
 //!
-//! A snapshot holds committed state, but a node may use it only together with the log that holds its votes. Otherwise: 1. a node
-//! loses its log; 2. it restarts with an empty one; 3. it restores its old snapshots, and votes without remembering its earlier
-//! votes. The empty log has a new incarnation, so the directory is refused instead.
+//! A snapshot holds committed state, but a node may use it only together with the log that holds its votes. Otherwise:
+//!
+//! 1. A node loses its log, and restarts with an empty one.
+//! 2. It restores its old snapshots.
+//! 3. It votes without remembering its earlier votes.
+//!
+//! The empty log has a new incarnation, so the check of `OWNER` refuses the old snapshot directory instead.
 //!
 //! ```text
 //! OWNER = | u64 magic | u64 incarnation | u32 crc of all before it |
@@ -22,8 +26,8 @@ const OWNER_BYTES: usize = 20;
 
 /// Checks that the directory, whose files are `names`, belongs to `incarnation`.
 ///
-/// `OWNER` is written if it is missing. It is overwritten if the directory has no complete snapshot, because an empty log gets a
-/// new incarnation at each start.
+/// `OWNER` is written if it is missing. If it names another incarnation, but the directory has no complete snapshot, it is
+/// overwritten. That case is normal, because a log that is still empty gets a new incarnation at each start.
 pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Result<(), Error> {
     let exists = |wanted: &str| names.iter().any(|name| name == wanted);
     let write_owner = || {
@@ -72,6 +76,7 @@ fn encode(incarnation: u64) -> [u8; OWNER_BYTES] {
     out
 }
 
+/// Returns the incarnation, or `None` if the magic number or the checksum is wrong.
 fn decode(bytes: &[u8; OWNER_BYTES]) -> Option<u64> {
     let incarnation = (&bytes[8..]).get_u64_le();
     (encode(incarnation) == *bytes).then_some(incarnation)

@@ -1,8 +1,8 @@
 //! Receives a snapshot file from a peer.
 //!
 //! The peer announces the file's header, length and checksum, but is not trusted. This node chooses the file's name, reserves space
-//! for the announced length, and accepts no more bytes. The file is read back from the device and compared with the announcement
-//! before it becomes visible to readers.
+//! for the announced length, and accepts no bytes beyond that length. The bytes go to a temporary file. That file is read back from
+//! the device and compared with the announcement before it becomes visible to readers.
 
 use multiraft_engine::snapshot::{IncomingSnapshot, SnapshotError};
 
@@ -40,7 +40,7 @@ impl Incoming {
     /// Reads every byte back from the device, and compares the file with the announcement.
     fn check(&self) -> Result<(), ReadError> {
         let file = &self.temporary.file;
-        file.drop_cache()?;
+        file.drop_cache()?; // evicts the file from the page cache, so that the reads reach the device
         let opened = Opened::read(std::sync::Arc::clone(file))?;
         if opened.header != self.announced {
             return Err(FormatError::Damaged("it is another snapshot than announced").into());
@@ -61,10 +61,10 @@ impl IncomingSnapshot for Incoming {
         let count = bytes.len() as u64;
         if self.bytes - self.temporary.written < count {
             let error = std::io::Error::from(std::io::ErrorKind::InvalidData);
-            self.temporary.fail(error);
+            self.temporary.fail(error); // makes a later `finish` fail too
             return Err(self.damaged("it is longer than announced"));
         }
-        let needed = self.bytes;
+        let needed = self.bytes; // the size that the error reports if the disk is full
         let appended = self.temporary.append(bytes);
         appended.map_err(|error| to_snapshot_error(error, needed))
     }
@@ -85,6 +85,7 @@ impl IncomingSnapshot for Incoming {
             Err(ReadError::Io(error)) => return Err(error.into()),
         }
         let files = std::sync::Arc::clone(&self.temporary.files);
+        // `files` manages the snapshot directory. If it already has this snapshot, the temporary file is discarded.
         if files.has_intact_copy(&self.announced)? {
             return Ok(());
         }

@@ -1,4 +1,6 @@
-//! The limits of snapshot transfers. The simulation in `tests/simulation/wire` also includes this file as a module.
+//! The settings for sending snapshot files between nodes. A file is sent in chunks, and a transfer can resume after a reconnection.
+//!
+//! The simulation in `tests/simulation/wire` also includes this file as a module.
 
 use std::time::Duration;
 
@@ -15,13 +17,14 @@ pub struct SnapshotLimits {
     /// The maximum number of unacknowledged chunks in one transfer; default 4.
     pub window_chunks: usize,
     /// The maximum number of concurrent outgoing transfers; default 4. Further transfers are queued, and peers are served round
-    /// robin. If the limit is above 1, a single peer cannot use all of these transfers.
+    /// robin. If the limit is above 1, the transfers to a single peer never take all of these slots.
     pub parallel_sends: usize,
     /// The maximum number of queued transfers for one peer; default 1,024. A further transfer is not queued, and must be retried.
     pub queued_sends: usize,
     /// The maximum number of partly received files; default 16. At the limit, a file whose sender has disconnected is deleted
-    /// in favour of a new one. If there is no such file, the new sender must retry later. One peer may use half this number of
-    /// connections, and at least two.
+    /// in favour of a new one. If there is no such file, the new sender must retry later.
+    ///
+    /// This setting also limits the incoming snapshot connections of one peer, to `max(parallel_receives / 2, 2)`.
     pub parallel_receives: usize,
     /// A partial file is deleted when it has not grown for this long; default 2 minutes. It must be at least `stall_timeout`,
     /// so that a sender that is still retrying can resume.
@@ -33,8 +36,8 @@ pub struct SnapshotLimits {
     /// A transfer is aborted when nothing has been acknowledged for this long, even across reconnections; default 30 s. The
     /// total duration has no limit.
     pub stall_timeout: Duration,
-    /// How long a receiver may take to verify and sync the complete file; default 10 minutes. The receiver must keep sending
-    /// keepalives during that time.
+    /// How long a receiver may take to verify and sync the complete file; default 10 minutes, at least `stall_timeout`. The receiver
+    /// must keep sending keepalives during that time.
     pub finish_timeout: Duration,
 }
 

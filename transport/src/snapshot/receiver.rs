@@ -3,18 +3,24 @@
 //! The sender first *offers* a snapshot by describing its file. The receiver responds with the offset at which to resume, and the
 //! sender then streams chunks. Each partly received file occupies one *slot* of the table.
 //!
-//! ```text
-//! Incoming (one per connection)  ─ Offer ─▶ a slot in the table ─ Resume(n), Done or Refuse
-//!                                ─ Chunk ─▶ append ─ Ack ─ … ─ last byte ─▶ finish ─ Done, and the message is delivered
-//! the connection breaks          the file stays in the table, and the next offer of the same file resumes it
-//! no progress for a while        Receiver::expire deletes the file
-//! ```
+//! [`Receiver`] owns the table, and each connection has an [`Incoming`], which handles the sender's frames:
+//!
+//! | Event | Action | Reply |
+//! |---|---|---|
+//! | `Offer` | Finds or reserves the file's slot. | `Resume`; `Done` if the snapshot is already stored; or `Refuse` |
+//! | `Chunk` | Appends the bytes to the file. | `Ack` |
+//! | The file is complete. | Verifies the file, and makes it durable. | `Done` |
+//! | The connection breaks. | Keeps the file, so that the next offer of the same file resumes it. | |
+//! | The file does not grow for a while. | [`Receiver::expire`] deletes the file. | |
+//!
+//! With `Done`, the receiver builds Raft's `InstallSnapshot` message from the offer. The caller delivers that message to the engine.
+//!
 //! The methods of [`Incoming`] use the disk and may block for a long time, but never while they hold the table's lock. A thread
-//! takes a file out of its slot to work on it, and an offer that finds the slot empty is refused as *busy*. At most one thread
+//! takes a file out of its slot to work on it. An offer for that slot is refused as *busy* until the file is back. At most one thread
 //! therefore works on a slot, and a hung disk blocks only that thread.
 //!
 //! Invariants:
-//! - The number of slots stays within the limit.
+//! - The number of slots never exceeds [`SnapshotLimits::parallel_receives`].
 //! - Each pair of sender and group has at most one slot. An offer of another snapshot takes that slot over.
 //! - A chunk is accepted only at the end of the file, so acknowledged bytes are written once and in order.
 //! - The `InstallSnapshot` message is delivered only after the store has made the whole file durable.
@@ -37,6 +43,7 @@ use crate::error::Error;
 pub struct Receiver {
     store: Arc<dyn SnapshotStore>,
     max_partials: usize,
+    /// How long a partial file is kept without progress.
     retention: Duration,
     table: Mutex<Table>,
 }
@@ -55,7 +62,7 @@ type SlotKey = (NodeId, GroupId);
 /// A slot of the table, with its partly received file.
 struct Partial {
     offer: Offer,
-    /// `None` while a thread works on it.
+    /// The file, or `None` while a thread creates it or works on it.
     file: Option<Box<dyn IncomingSnapshot>>,
     /// The id of the connection that may append to the file, or `None` if that connection broke.
     owner: Option<u64>,
@@ -78,6 +85,7 @@ pub struct Ends {
 pub struct Incoming {
     receiver: Arc<Receiver>,
     ends: Ends,
+    /// The connection's id, which marks the slot that it owns.
     id: u64,
     current: TransferState,
 }
@@ -110,7 +118,7 @@ pub enum Then {
     Wait,
     /// All bytes have arrived: send the reply, and then call [`Incoming::finish`].
     Finish,
-    /// The snapshot has arrived: deliver its message.
+    /// The snapshot has arrived: deliver this `InstallSnapshot` message to the engine.
     Deliver(Envelope),
 }
 
@@ -127,7 +135,7 @@ impl Answer {
 }
 
 impl Receiver {
-    /// Creates a receiver with an empty table. The store deletes the partial files of an earlier run.
+    /// Creates a receiver with an empty table. Partial files from before a restart are not resumed, because the store deletes them.
     pub fn new(store: Arc<dyn SnapshotStore>, limits: &SnapshotLimits) -> Arc<Self> {
         Arc::new(Self {
             store,
@@ -137,7 +145,7 @@ impl Receiver {
         })
     }
 
-    /// Registers a new connection. If the result is dropped, its partial file remains for a later connection.
+    /// Registers a new connection. When the returned `Incoming` is dropped, its partial file remains for a later connection.
     pub fn connection(self: &Arc<Self>, ends: Ends) -> Incoming {
         let mut table = self.table.lock();
         table.connections += 1;
@@ -206,7 +214,8 @@ impl Table {
 enum SlotLookup {
     /// The file exists, and has this many bytes.
     Existing(u64),
-    /// A new slot is reserved. The caller must drop the evicted file, if any, without holding the lock.
+    /// A new slot is reserved. The value is the slot that it has evicted, if any. Dropping that value deletes a file, so the caller
+    /// must drop it without holding the lock.
     New(Option<Partial>),
 }
 
@@ -214,7 +223,8 @@ impl Incoming {
     /// Handles a frame from the sender. Blocks on disk I/O.
     ///
     /// # Errors
-    /// The caller must close the connection. The bytes received so far remain for a later connection.
+    /// Fails if the frame violates the protocol, or if this connection no longer owns its slot. The caller must then close the
+    /// connection. The bytes received so far remain for a later connection.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<Answer, Error> {
         match (frame, self.current) {
             (Frame::Offer(offer), TransferState::Idle | TransferState::Refused) => {
@@ -305,6 +315,7 @@ impl Incoming {
             };
             if partial.offer.is_same_file(offer) {
                 let written = file.written();
+                // The sender may have reached a newer term since its first offer. The delivered message carries the latest one.
                 partial.offer.term = offer.term;
                 partial.owner = owner;
                 partial.last_progress = now;
@@ -404,6 +415,7 @@ impl Incoming {
         Ok(self.complete_transfer(&offer))
     }
 
+    /// Frees the slot after its file has failed, and refuses the transfer.
     fn abort(&mut self, key: SlotKey, error: &SnapshotError) -> Answer {
         let (from, group) = key;
         tracing::warn!(%from, %group, %error, "a snapshot on its way in is given up");
@@ -452,7 +464,7 @@ impl Receiver {
         file.map(Some).map_err(|error| refusal(&error))
     }
 
-    /// Returns a file to its slot. No other thread can have taken the slot, but the receiver may have been closed meanwhile.
+    /// Returns a file to its slot. No other thread can have taken the slot. If the receiver was closed meanwhile, deletes the file.
     fn put_back(&self, key: SlotKey, file: Box<dyn IncomingSnapshot>, now: Duration) {
         let mut table = self.table.lock();
         if let Some(partial) = table.partials.get_mut(&key) {

@@ -1,9 +1,12 @@
-//! Encodes and decodes the frames of a snapshot connection.
+//! Encodes and decodes the frames of a connection that transfers a snapshot file from a leader to a peer.
+//!
+//! The sender offers a file, and the receiver responds with the offset at which to start. The sender then sends chunks, and the
+//! receiver acknowledges them. The table lists which end sends each kind of frame, and the frame's body.
 //!
 //! ```text
 //! frame:   u32 crc32 of all that follows | u32 body bytes | u8 kind | 3 zero bytes | body
 //!
-//! sender   1 Offer    u64 file bytes | u32 file checksum | the message, see [`crate::codec`]
+//! sender   1 Offer    u64 file bytes | u32 file checksum | an InstallSnapshot message, see [`crate::codec`]
 //!          2 Chunk    u64 offset | bytes of the file
 //! receiver 3 Resume   u64 offset             send from this offset
 //!          4 Ack      u64 offset             all bytes before this offset are written
@@ -45,7 +48,7 @@ const ALIVE: u8 = 7;
 /// A message of the snapshot protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// The sender proposes a snapshot.
+    /// The sender offers a snapshot.
     Offer(Offer),
     /// The sender transmits the next part of the file.
     Chunk {
@@ -99,13 +102,14 @@ pub enum Refusal {
     /// The complete file does not match the offer, and has been discarded.
     #[error("the file is damaged")]
     Damaged,
-    /// The receiver's disk has failed, or none of its replicas knows the sender.
+    /// The receiver's disk has failed, or the sender is unknown to all groups on the receiver.
     #[error("the file cannot be written there, or no replica there knows this node")]
     Failed,
 }
 
 impl Offer {
-    /// Returns the `InstallSnapshot` message that is delivered at node `to`.
+    /// Returns the `InstallSnapshot` message that is delivered at node `to`. `incarnation` is the random id of the data directory
+    /// of node `from`.
     pub fn envelope(&self, from: NodeId, to: NodeId, incarnation: u64) -> Envelope {
         Envelope {
             group: self.group,
@@ -133,7 +137,7 @@ impl Offer {
 pub enum Taken {
     /// A complete frame, whose bytes have been removed from the buffer.
     Frame(Frame),
-    /// The frame is incomplete: the buffer must hold this many bytes. The number is within the protocol's limits.
+    /// The frame is incomplete. Try again when the buffer holds this many bytes in total. The number is within the protocol's limits.
     Needs(usize),
 }
 
@@ -153,7 +157,7 @@ pub fn take(buffer: &mut BytesMut) -> Result<Taken, Error> {
 pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
     let header = frame.first_chunk::<HEADER_BYTES>();
     let header = header.ok_or(Error::Malformed("cut short"))?;
-    let (body_bytes, kind) = (check_header(header)?, header[8]);
+    let (body_bytes, kind) = (check_header(header)?, header[8]); // the kind follows the checksum and the length
     if frame.len() != HEADER_BYTES + body_bytes {
         return Err(Error::Malformed("a frame of another length"));
     }
@@ -166,7 +170,7 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
         OFFER => Frame::Offer(take_offer(&mut body)?),
         CHUNK => Frame::Chunk {
             offset: codec::u64(&mut body)?,
-            bytes: body.split_off(0),
+            bytes: body.split_off(0), // takes all remaining bytes
         },
         RESUME => Frame::Resume {
             offset: codec::u64(&mut body)?,
@@ -190,7 +194,8 @@ pub fn decode(mut frame: Bytes) -> Result<Frame, Error> {
 fn check_header(header: &[u8; HEADER_BYTES]) -> Result<usize, Error> {
     let mut fields = Bytes::copy_from_slice(&header[4..]);
     let body_bytes = codec::u32(&mut fields)? as usize;
-    // The limits of the body's length. An offset takes 8 bytes, and an offer's fixed fields take 12.
+    // The limits of the body's length for each kind (`header[8]`). An offset takes 8 bytes, and a chunk has at least 1 more.
+    // An offer's file length and checksum take 12.
     let (min, max) = match header[8] {
         OFFER => (12, MAX_OFFER_BYTES),
         CHUNK => (8 + 1, 8 + MAX_CHUNK_BYTES),
@@ -245,7 +250,8 @@ pub fn encode(frame: &Frame) -> Bytes {
     finish_frame(out, kind)
 }
 
-/// Encodes a chunk of `bytes` bytes. `fill` writes them directly into the frame, which avoids a copy between file and socket.
+/// Encodes the chunk that starts at `offset` in the file, and whose length is `bytes`. `fill` writes the file's content directly
+/// into the frame, which avoids a copy between file and socket.
 ///
 /// # Errors
 /// Returns the error of `fill`.
@@ -286,7 +292,7 @@ fn put_offer(out: &mut BytesMut, offer: &Offer) {
             snapshot: offer.snapshot.clone(),
         },
     };
-    codec::encode(&item, out, &mut Vec::new());
+    codec::encode(&item, out, &mut Vec::new()); // the vector would receive log entries, and this message has none
 }
 
 fn take_offer(body: &mut Bytes) -> Result<Offer, Error> {

@@ -1,19 +1,21 @@
-//! Runs the snapshot protocol of [`crate::snapshot`] with real sockets, threads and timers.
+//! Transfers snapshot files between nodes. [`crate::snapshot`] has the protocol's logic, and this module runs it with real
+//! sockets, threads and timers.
 //!
 //! ```text
-//! send_snapshot ─▶ Sends: bounded queues, served round robin ─▶ a few concurrent transfers
-//!                    each: dial, hello, Offer …  read on a blocking thread ─▶ rate limit ─▶ socket
-//! incoming connection ─▶ receive: socket ─▶ append on a blocking thread ─▶ Ack ─▶ socket
-//!                    after the last byte: finish on a blocking thread ─▶ observer, Done
+//! sender    wait in the peer's bounded queue; the queues are served round robin, a few transfers at a time
+//!           dial ─▶ handshake ─▶ send Offer
+//!           each chunk: read from the file ─▶ rate limit ─▶ socket
+//! receiver  each chunk: socket ─▶ append to the file ─▶ send Ack
+//!           after the last chunk: verify and sync the file ─▶ notify the engine, and send Done
 //! ```
-//! Each active transfer has its own connection, which the sender dials and closes. The receiver sends a keepalive every ping
-//! period, even while its disk is busy. A sender that receives nothing within the silence timeout reconnects. Snapshots share no
-//! socket and no queue with Raft messages.
+//! Each active transfer has its own connection, which the sender dials and closes. The receiver sends periodic keepalives, even
+//! while its disk is busy. A sender that receives nothing for too long reconnects. Snapshots share no socket and no queue with
+//! Raft messages.
 //!
 //! The receiver stores an incomplete snapshot in a *partial file*, so that a transfer can resume after a reconnect.
 //!
 //! Invariants:
-//! - Each send reports exactly one final event, even if it is refused at once or the transport shuts down.
+//! - Each outgoing transfer reports exactly one outcome to the engine, even if it is refused at once or the transport shuts down.
 //! - Transfers read and write files on blocking threads, never on the async runtime's workers.
 
 mod receive;
@@ -43,7 +45,7 @@ use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
 
-/// The number of incoming connections that are allowed for each partial file. It is above 1 because a sender also needs a
+/// The limit on incoming connections, as a multiple of the limit on partial files. It is above 1 because a sender also needs a
 /// connection to learn that the receiver is busy.
 const CONNECTIONS_PER_PARTIAL: usize = 4;
 
@@ -52,9 +54,9 @@ pub struct Snapshots {
     shared: Arc<Shared>,
     sends: Arc<Sends>,
     receiver: Arc<Receiver>,
-    /// The slots for incoming connections that may transfer a file.
+    /// Limits the incoming connections that may transfer a file. Each of them holds one slot.
     served: Slots,
-    /// The slots for connections that only get a `Busy` response. Any further connection is closed at once.
+    /// Limits the connections that find no slot in `served`, and only get a `Busy` response. Any further one is closed at once.
     postponed: Slots,
 }
 
@@ -62,13 +64,14 @@ pub struct Snapshots {
 struct Shared {
     common: Arc<Common>,
     store: Arc<dyn SnapshotStore>,
+    /// The origin of [`Self::now`].
     began: Instant,
     /// The acknowledged bytes and the total bytes of each active outgoing transfer.
     progress: Mutex<BTreeMap<Travelling, (u64, u64)>>,
 }
 
 impl Shared {
-    /// Returns the current time for the protocol's state machines.
+    /// Returns the current time for the protocol's logic, which reads no clock itself.
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -80,7 +83,7 @@ impl Snapshots {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
         let max_partials = limits.parallel_receives;
-        // The first limit is for all connections, and the second for those of one peer.
+        // The first argument limits all connections together, and the second limits those from one peer.
         let slots = || {
             Slots::new(
                 CONNECTIONS_PER_PARTIAL * max_partials,
@@ -117,7 +120,7 @@ impl Snapshots {
         tokio::join!(self.sends.work(), self.expire_forever());
     }
 
-    /// Periodically deletes the partial files that have not grown for `partial_retention`.
+    /// Periodically deletes the partial files that have not grown for `partial_retention`. Checks 30 times in that period.
     async fn expire_forever(&self) {
         let period = self.shared.common.config.snapshots.partial_retention / 30;
         let mut timer = tokio::time::interval(period.max(Duration::from_millis(1)));
@@ -159,7 +162,7 @@ impl Snapshots {
     }
 }
 
-/// Reads the next frame. Fails with `Error::Silent` if the whole frame does not arrive before the timeout `within`.
+/// Reads the next frame. Fails with `Error::Silent` if the whole frame does not arrive in `within`.
 async fn next_frame(
     shared: &Shared,
     reader: &mut Reader,

@@ -1,4 +1,7 @@
 //! Serves one incoming snapshot connection: passes its frames to [`Incoming`], and sends the responses back.
+//!
+//! [`Incoming`] implements the receiver's protocol for one connection, and writes the file. This module does the network I/O. When
+//! the file is complete, it delivers Raft's `InstallSnapshot` message to the *observer*, which is the engine's callback.
 
 use std::sync::Arc;
 
@@ -14,7 +17,8 @@ use crate::snapshot::wire::{self, Frame, Refusal};
 use crate::snapshot::{Answer, Ends, Incoming, Receiver, Then};
 use crate::stream::{Reader, Stream, Writer};
 
-/// Serves a connection until it ends, and returns the reason.
+/// Serves a connection until it ends, and returns the reason. `ends` identifies the sending node and this node. `receiver` holds
+/// the partly received files of all connections.
 pub async fn serve(
     shared: &Arc<Shared>,
     receiver: &Arc<Receiver>,
@@ -33,15 +37,18 @@ pub async fn serve(
     let result = tokio::select! {
         result = receive_frames(shared, reader, &writer, incoming, ends) => result,
         result = send_keepalives(shared, &writer) => result,
-        // The connection ends if the sender is no longer trusted, or if its node id is assigned to another data directory.
+        // The connection ends if the sender is banned, or its certificate `chain` becomes invalid. It also ends if the cluster
+        // assigns the sender's node id to another incarnation (another data directory).
         error = common.admission.revoked(&common.credentials, ends.from, &chain) => Err(error),
         error = common.admission.incarnation_mismatch(ends.from, ends.incarnation) => Err(error),
     };
     result.err().unwrap_or(Error::Closed)
 }
 
-/// Responds with `Busy`, because too many connections are open. The sender's first frame is read before that: closing a connection
-/// with unread bytes causes a TCP reset, which could discard the response.
+/// Refuses a connection with `Busy`. The caller uses this instead of [`serve`] when too many connections are open.
+///
+/// The sender's first frame is read first, because closing a connection with unread bytes causes a TCP reset, which could discard
+/// the response.
 pub async fn refuse(shared: &Shared, stream: Stream) -> Error {
     let Stream {
         mut reader, writer, ..
@@ -102,15 +109,16 @@ async fn receive_frames(
     }
 }
 
-/// Asks the engine (the transport's observer) whether `from` may send a snapshot of this group.
+/// Asks the observer whether `from` may send a snapshot of this group. That call may block.
 async fn is_admitted(shared: &Shared, group: GroupId, from: NodeId) -> bool {
     let observer = shared.common.observer();
     let ask = move || observer.is_some_and(|observer| observer.admits_snapshot(group, from));
     tokio::task::spawn_blocking(ask).await.unwrap_or(false)
 }
 
-/// Runs `work` on a blocking thread, because it uses the disk. A completed snapshot is delivered on that thread, so that it is
-/// delivered even if the connection breaks meanwhile.
+/// Runs `work` on a blocking thread, because it uses the disk. `incoming` moves to that thread, and is returned with the response.
+///
+/// The message of a completed snapshot is delivered on that thread, so that it is delivered even if the connection breaks meanwhile.
 async fn on_blocking_thread(
     shared: &Arc<Shared>,
     mut incoming: Incoming,

@@ -1,4 +1,10 @@
-//! Runs one outgoing snapshot transfer: dials, sends the offer and the chunks, and reconnects until the transfer has ended.
+//! Sends one snapshot file to a peer, and reconnects until that transfer has ended.
+//!
+//! Each connection begins with an *offer*, which describes the file. The peer responds with the offset at which to resume, and the
+//! file follows in chunks. [`SendingSnapshot`] implements this protocol, and this module does its network and disk I/O.
+//!
+//! The engine learns of the transfer's events and outcome through its callback, the *observer*. A value of the engine's type
+//! [`Travelling`] identifies one transfer.
 
 use std::sync::Arc;
 
@@ -20,11 +26,13 @@ use crate::snapshot::SendingSnapshot;
 use crate::snapshot::rate::RateLimit;
 use crate::stream::{Reader, Stream, Writer};
 
-/// An active transfer. One task polls all its futures. The engine's `Travelling` type is the id of a transfer.
+/// An active transfer. One task polls all its futures.
 struct Transfer {
     shared: Arc<Shared>,
     rate: Arc<Mutex<RateLimit>>,
+    /// The link that carries Raft messages to the peer. It supplies the peer's addresses.
     link: Arc<Link>,
+    /// Passes the transfer's events to the observer.
     reporter: Mutex<Reporter>,
     /// The protocol's state machine.
     sender: Mutex<SendingSnapshot>,
@@ -53,6 +61,7 @@ enum Reachability {
 struct Connection<'a> {
     transfer: &'a Transfer,
     address: &'a PeerAddress,
+    /// The final state that the drop reports.
     end: ConnectionState,
 }
 
@@ -100,7 +109,8 @@ async fn create_sender(
     let opened = tokio::time::timeout(limits.stall_timeout, open(shared, travelling)).await;
     let result = match opened {
         Ok(Ok(file)) => SendingSnapshot::new(envelope, file, limits, shared.now()),
-        // The log may advance beyond a queued snapshot, whose file is then deleted. `Suspect` makes the engine verify the file.
+        // A missing file is no cause for a warning: it is deleted if the log advances beyond the snapshot while the transfer is queued.
+        // The outcome `Suspect` makes the engine verify the file.
         Ok(Err(SnapshotError::NotFound { .. })) => return Err(SnapshotSending::Suspect),
         Ok(Err(error)) => {
             tracing::warn!(?travelling, %error, "no snapshot to send");
@@ -180,7 +190,7 @@ impl Transfer {
         let result = tokio::select! {
             result = self.read_responses(reader) => result,
             result = self.write_chunks(writer) => result,
-            // Completes if the peer is banned, or its certificate becomes invalid.
+            // Completes if the peer is banned, or its certificate `chain` becomes invalid.
             error = common.admission.revoked(&common.credentials, self.link.node, &chain) => Err(error),
         };
         if matches!(result, Ok(()) | Err(Error::Busy)) {
@@ -189,6 +199,7 @@ impl Transfer {
         result
     }
 
+    /// Passes the peer's frames to the state machine and records the progress, until the transfer has ended.
     async fn read_responses(&self, mut reader: Reader) -> Result<(), Error> {
         let silence = self.shared.common.config.silence_timeout;
         let mut buffer = BytesMut::new();
@@ -209,6 +220,7 @@ impl Transfer {
         }
     }
 
+    /// Reads chunks from the file, and sends them within the rate limit. Returns `Ok` only if an unreadable file ends the transfer.
     async fn write_chunks(&self, mut writer: Writer) -> Result<(), Error> {
         let metrics = &self.shared.common.metrics.snapshots;
         let label = label(self.node());
@@ -227,11 +239,12 @@ impl Transfer {
                 }
             };
             let bytes = chunk.bytes();
+            // Times are durations since `shared.began`.
             let send_at = self.rate.lock().reserve(bytes, self.shared.now());
             tokio::time::sleep_until(self.shared.began + send_at).await;
             let (frame, resent) = {
                 let mut sender = self.sender.lock();
-                // `leave` marks the chunk as sent. It returns no frame if the chunk is obsolete.
+                // `leave` marks the chunk as sent. It returns no frame if the chunk's connection or the transfer has ended.
                 (sender.leave(chunk), sender.take_resent_chunks())
             };
             let Some(frame) = frame else {

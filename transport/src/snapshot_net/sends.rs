@@ -1,7 +1,9 @@
 //! Schedules a node's outgoing snapshots, and reports the start and the outcome of each send to the engine (the *observer*).
 //!
-//! A send waits in a queue until one of a limited number of *slots* is free. `Travelling` identifies a send by its group, its
-//! receiver and its snapshot index.
+//! A *send* is the transfer of one snapshot to one peer. Its id has the type `Travelling`, and consists of the group, the peer and
+//! the snapshot's index. A send waits in a queue until one of a limited number of *slots* is free, and then runs.
+//!
+//! The observer receives events of the type `SnapshotSending`. `Started` is the start, and each other variant is an outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,14 +28,15 @@ use crate::snapshot::rate::RateLimit;
 pub struct Sends {
     shared: Arc<Shared>,
     runtime: Handle,
+    /// The sends that are queued or running.
     open: Mutex<OpenSends>,
     queue: Mutex<WaitQueue<Job>>,
     /// Wakes the scheduler when a job is queued or a slot is freed.
     queue_changed: Notify,
     rate: Arc<Mutex<RateLimit>>,
     /// For each peer, when a send was last aborted because the peer was unreachable. Sends that were queued before that time are
-    /// aborted too. Otherwise: 1. a peer dies while a thousand snapshots are queued for it; 2. each of them holds a slot for a
-    /// whole stall timeout; 3. the snapshots for other peers wait for hours.
+    /// aborted too. A dead peer may have a thousand queued sends. If each of them held a slot until it timed out, the snapshots
+    /// for other peers would wait for hours.
     unreachable: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -48,6 +51,7 @@ struct OpenSends {
 /// A queued send.
 pub struct Job {
     pub envelope: Envelope,
+    /// The transport's record of the peer, which has its addresses.
     pub link: Arc<Link>,
     pub reporter: Reporter,
     /// When the job was queued.
@@ -58,11 +62,13 @@ pub struct Job {
 pub struct Reporter {
     sends: Arc<Sends>,
     report: Arc<Report>,
+    /// The outcome to report.
     end: SnapshotSending,
 }
 
-/// The reporting state of one send. The lock of `last_event` is held while the observer is notified, so that events stay in order
-/// even during a concurrent shutdown.
+/// The reporting state of one send. The send's [`Reporter`] shares it with [`OpenSends`], so that a shutdown can report an abort.
+///
+/// The lock of `last_event` is held while the observer is notified, so that events stay in order even during such a shutdown.
 struct Report {
     travelling: Travelling,
     observer: Arc<dyn TransportObserver>,
@@ -100,8 +106,8 @@ impl Report {
 }
 
 impl Reporter {
-    /// Reports `Started` at once. An outcome is only recorded, and is reported when the reporter is dropped. The group can then
-    /// queue its next snapshot for the peer.
+    /// Reports `Started` at once, but only records an outcome. The outcome is reported when the reporter is dropped, after the send
+    /// has been unregistered. The group can therefore react to the outcome by queuing its next snapshot for the peer.
     pub fn notify(&mut self, sending: SnapshotSending) {
         match sending {
             SnapshotSending::Started => self.report.notify(sending),
@@ -112,7 +118,7 @@ impl Reporter {
         }
     }
 
-    /// Returns the transfer's identity: its group, receiver and snapshot index.
+    /// Returns the send's id.
     pub fn travelling(&self) -> Travelling {
         self.report.travelling
     }
@@ -122,6 +128,7 @@ impl Drop for Reporter {
     fn drop(&mut self) {
         let Travelling { group, to, .. } = self.report.travelling;
         let mut open = self.sends.open.lock();
+        // If this send was postponed because of another one, the entry belongs to that other send, and must stay.
         let own = |report: &Arc<Report>| Arc::ptr_eq(report, &self.report);
         if open.reports.get(&(to, group)).is_some_and(own) {
             open.reports.remove(&(to, group));
@@ -147,7 +154,8 @@ impl Sends {
         })
     }
 
-    /// Queues a send. It is aborted if the peer has no address, and postponed if the peer's queue is full.
+    /// Queues a send. Its outcome is `Aborted` if the peer has no address. It is `Postponed`, which tells the engine to retry
+    /// later, if the peer's queue is full.
     ///
     /// A send is also postponed while the same group has another send to the same peer. The receiver keeps only one transfer for
     /// that group and sender, so the two would evict each other forever.
@@ -188,7 +196,8 @@ impl Sends {
         }
     }
 
-    /// Registers a send. Returns its reporter, and whether it is the group's only open send to this peer.
+    /// Creates a send's reporter, and tries to add the send to `open`. Returns the reporter, and whether the send was added. It is
+    /// not added if the group already has a send to this peer, or if the transport has shut down.
     fn register(
         self: &Arc<Self>,
         travelling: Travelling,
@@ -225,7 +234,7 @@ impl Sends {
         loop {
             let Some(job) = self.queue.lock().next() else {
                 self.queue_changed.notified().await;
-                while running.try_join_next().is_some() {}
+                while running.try_join_next().is_some() {} // frees the finished tasks
                 continue;
             };
             let slot = SendSlot(Arc::clone(self), job.envelope.to);

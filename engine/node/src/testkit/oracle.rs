@@ -1,4 +1,7 @@
 //! The test oracle: compares each replica with a reference state machine, which applies the same entries one by one without faults.
+//!
+//! Each simulated node has one state machine (a *machine*) for all its groups, and a [`Recorder`] logs the calls to it. The oracle
+//! sees only those calls, so it regards an entry as committed as soon as any replica has applied it.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
@@ -25,6 +28,7 @@ impl Replica {
 #[derive(Default)]
 struct Position {
     applied: Index,
+    /// The applied index at the last flush or restore.
     flushed: Index,
 }
 
@@ -55,11 +59,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         }
     }
 
+    /// Returns the index of each group's last committed entry.
     pub fn committed(&self) -> BTreeMap<GroupId, Index> {
         self.last.clone()
     }
 
-    /// Checks that each replica has applied all committed entries, and at least one entry after the index in `committed_before`.
+    /// Checks that each replica has applied all committed entries, and that its group has made progress since `committed_before`,
+    /// an earlier result of [`Self::committed`].
     pub fn check_progress(
         &self,
         committed_before: &BTreeMap<GroupId, Index>,
@@ -74,7 +80,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks a machine that was just opened. It may have lost only a suffix of its unflushed entries.
+    /// Checks a machine that was just opened at a node's start. It must not be ahead of the entries that it was given. If its state
+    /// is persistent (`keeps_state`), it must also still have all flushed entries.
     pub fn check_opened(&mut self, node: NodeId, machine: &M) -> Result<(), Violation> {
         for group in self.committed().into_keys() {
             let replica = Replica(node, group);
@@ -161,7 +168,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Applies an entry to the reference machine. `replica` was the first to apply it.
+    /// Records an entry as committed, and applies it to the reference machine. `replica` was the first to apply it.
     fn commit(&mut self, replica: Replica, entry: &Entry) -> Result<(), Violation> {
         let (group, index) = (replica.1, entry.index);
         let outputs = self.reference.apply(&[(group, entry.clone())]);
@@ -200,11 +207,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
     }
 }
 
+/// Asks the machine for the replica's applied index.
 fn applied(replica: Replica, machine: &impl StateMachine) -> Result<Index, Violation> {
     let applied = machine.applied(replica.1);
     applied.map_err(|error| replica.violation(Rule::NoFailure, format!("`applied`: {error}")))
 }
 
+/// Returns the violation for an entry that a machine has failed to apply.
 fn failed(replica: Replica, entry: &Entry, error: impl Display) -> Violation {
     let what = format!("entry {}, {:?}: {error}", entry.index, entry.payload);
     replica.violation(Rule::NoFailure, what)

@@ -21,17 +21,22 @@ use multiraft_logdb::{Identity, LogDb, Options, SnapshotDir, Turn, Writer};
 /// A node's disks for the log and for snapshots. They outlive its processes.
 pub(super) type Disks = [Arc<SimDisk>; 2];
 
-/// A simulated process. `P` and `R` identify the clients of proposals and reads. The control plane's simulator uses it too.
+/// A simulated process. `P` identifies the client of a proposal, and `R` that of a read.
+///
+/// The type is public because the control plane's simulator uses it too.
 #[doc(hidden)]
 pub struct Process<M: StateMachine, P, R> {
+    /// The inputs for the shard's next turn (loop iteration).
     pub inbox: Vec<ShardInput<P, R>>,
     pub shard: Shard<P, R>,
     pub applier: Applier<M, P>,
     pub machine: Arc<M>,
+    /// The snapshot files.
     pub store: Arc<SnapshotDir>,
     /// The groups that the node had left before this start.
     pub left: BTreeSet<GroupId>,
     log: Arc<LogDb>,
+    /// Writes the log's queued batches to the disk. In a real node, a thread runs it.
     writer: Writer,
     /// Collects the log's reports of durable batches and of failures.
     log_notifications: Arc<Marks>,
@@ -55,9 +60,11 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         let (log_notifications, machine) = (Arc::new(Marks::default()), Arc::new(machine));
         log.set_observer(log_notifications.clone());
         let store = SnapshotDir::open(snapshots, config.incarnation)?;
+        // The process has only one shard, whose id is 0.
         let mut shard = Shard::new(0, config, log.clone(), machine.keeps_state(), seed);
         let mut left = BTreeSet::new();
         for stored in log.take_stored_groups() {
+            // The description is the group's metadata in the log: its membership, and whether this node has left the group.
             let description = Description::decode(&stored.meta)?;
             if description.standing == Standing::Left {
                 // The node has left this group. A crash may have interrupted the deletion of its state.
@@ -81,8 +88,9 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         })
     }
 
-    /// Runs one turn (loop iteration) of the shard, and performs its log I/O. Returns the other effects, with all
-    /// messages in `send`.
+    /// Runs one turn of the shard at the time `tick`. Queues the turn's write in the log, and performs its reads of the log.
+    ///
+    /// Returns the other effects. The `InstallSnapshot` messages are moved to `send`, which then has all outgoing messages.
     pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
         // A `Moment` counts thousandths of a tick. One is added, because zero means that no clock was read.
         let time = ShardInput::Time(Moment(1 + 1000 * tick));
@@ -98,7 +106,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
         Ok(effects)
     }
 
-    /// Lets the log write one batch. Returns whether a batch became durable.
+    /// Lets the log write one batch, and queues the reports of durable writes for the shard. Returns whether a batch became durable.
     pub fn turn_writer(&mut self) -> Result<bool, LogError> {
         let has_worked = matches!(self.writer.turn(), Turn::Worked);
         for (_, ticket) in self.log_notifications.take_durable() {
@@ -110,7 +118,8 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             .map_or(Ok(has_worked), Err)
     }
 
-    /// Copies a snapshot's file to a peer. Returns `Suspect` if that fails, for example because a newer file has replaced it.
+    /// Copies a snapshot's file to a peer. Returns `Suspect` (aborted, and the file may be corrupt) if that fails for any
+    /// reason, for example because a newer file has replaced this one.
     pub fn send_snapshot(&self, to: &Self, group: GroupId, snapshot: &Snapshot) -> SnapshotSending {
         let copy = || -> Result<(), Box<dyn Error>> {
             let file = self.store.open(group, snapshot.index)?;

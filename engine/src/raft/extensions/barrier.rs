@@ -1,7 +1,7 @@
-//! The barrier, which decides when a joining replica may vote.
+//! The barrier: a log index that a candidate must have reached before a joining replica may vote for it.
 //!
-//! A joining replica begins with an empty log, so Raft alone would let it vote for any candidate. That is unsafe, because the same
-//! node id may have been a member before:
+//! A new replica is **joining** until it has installed its first snapshot from the leader. Its log is empty, so Raft alone would
+//! let it vote for any candidate. That is unsafe, because the same node id may have been a member before:
 //!
 //! 1. J and L commit an entry in the group {J, K, L} while K is down.
 //! 2. The group removes J, which deletes its replica.
@@ -11,7 +11,7 @@
 //!
 //! J's node may have no record of its earlier replica, so J asks the group for a **barrier**: the leader's commit index, which a
 //! quorum confirms as for a linearizable read (thesis §6.4). The request is sent after the new replica was created, so the barrier
-//! covers each committed entry that an earlier replica has acknowledged.
+//! covers each committed entry that an earlier replica has acknowledged. The **barrier's term** is the term of the response.
 //!
 //! ```text
 //! joining replica ─ BarrierRequest ─▶ leader ─ a quorum without that replica confirms ─▶ BarrierResponse
@@ -23,22 +23,27 @@
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
 //! | Installs a snapshot | Never | If the snapshot covers the barrier |
 //!
-//! J thus refuses K in step 4: the last configuration change that K has applied lies before the barrier. The replica stops joining
-//! when it installs the snapshot, and these rules end. Raft's limit of one vote per term applies throughout.
+//! A candidate's applied configuration reaches the barrier if the last configuration change that it has applied is at or after the
+//! barrier's index. K's is not, so J refuses K in step 4. These rules end when the replica installs a snapshot. Raft's limit of
+//! one vote per term applies throughout.
 //!
 //! A joining replica keeps its barrier in memory, and requests a new one after a restart. The exception is a witness, a member that
-//! votes but stores no data. A witness is a voter as soon as it is added, so the group may have no quorum without it, and could
-//! confirm no second barrier. A witness therefore stores its barrier durably before it asks to join.
+//! votes but stores no data. A witness is a voter as soon as it is added, so the group may then have no quorum without it. If the
+//! witness restarted, the group could not confirm another barrier. A new witness therefore stores its barrier durably before it
+//! asks to join.
 //!
-//! A replica that may have lost votes or entries is [quarantined](super::quarantine). It requests a barrier too, but never votes.
-//! It uses the barrier to recognize outdated reports of its removal.
+//! Barriers have one other use. A replica that may have lost votes or entries is [quarantined](super::quarantine), and never
+//! votes. It requests a barrier to recognize outdated reports that the group has removed it.
 //!
 //! # A barrier without a quorum
 //!
 //! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's
-//! barrier. The first voter is part of every quorum, however, so no change can have been committed without it. That voter therefore
-//! returns the index of its configuration as the barrier, whether or not it leads. In all other cases, a leader refuses a change
-//! that would leave no quorum of replicas that can already vote.
+//! barrier. The first voter is part of every quorum, however, so no configuration change can have been committed without it. That
+//! voter therefore **issues** a barrier on its own, whether or not it leads. The barrier is the index of the last configuration
+//! change that the voter has applied.
+//!
+//! If no voter is part of every quorum, barriers need a quorum of replicas that can already vote. A leader refuses a configuration
+//! change that would leave no such quorum.
 
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
@@ -55,7 +60,7 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The term of the response and the committed index in it. The entry was committed in that term or an earlier one.
+    /// The barrier's term and index, once a response has arrived. The entry at that index was committed in that term or earlier.
     pub entry: Option<(Term, Index)>,
     /// The leader's term and the snapshot's index, if this replica has declined a snapshot that ends before the barrier.
     pub declined: Option<(Term, Index)>,
@@ -70,14 +75,18 @@ impl Barrier {
         }
     }
 
-    /// Whether a joining replica may install this snapshot: it reaches the barrier's index, or is from a later term. A later term
-    /// is enough because a forced recovery from a loss of quorum may have discarded the entry at that index.
+    /// Whether the snapshot covers the barrier, so that a joining replica may install it. One of two conditions must hold.
     ///
-    /// A snapshot that reaches the barrier's index is accepted even if its term is lower. Otherwise:
+    /// The first is that the snapshot's term is later than the barrier's. The index then does not matter, because an operator's
+    /// forced recovery from a loss of quorum may have discarded the entry at the barrier's index.
     ///
-    /// 1. A voter issues a barrier without a quorum. The barrier's term is that of a committed entry after the barrier's index.
-    /// 2. The voter crashes and forgets that this entry is committed, so its snapshots have a lower term.
-    /// 3. The voter cannot commit the entry again without this replica, which declines those snapshots.
+    /// The second is that the snapshot reaches the barrier's index. Its term may then be lower than the barrier's. If the term had
+    /// to match too, the group could get stuck:
+    ///
+    /// 1. A voter issues a barrier without a quorum. The barrier's term is that of the voter's last committed entry, E, which lies
+    ///    after the barrier's index.
+    /// 2. The voter crashes and forgets that E is committed. Its snapshots now end before E, and have a lower term.
+    /// 3. The voter cannot commit E again without this replica, but this replica declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
         self.entry.is_some_and(is_covered)
@@ -87,7 +96,8 @@ impl Barrier {
 impl Membership {
     /// Returns the barrier that a joining witness has stored.
     ///
-    /// A stored membership has an attachment that describes the log, the history summary. Its `commit` field holds the barrier.
+    /// A membership is stored together with a *history summary*, which normally describes the replica's log. A joining witness
+    /// has no log yet, and uses the summary's `commit` field for its barrier.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.history_summary()?.commit;
         (index > Index::ZERO).then_some((term, index))
@@ -106,8 +116,8 @@ impl Configuration {
         joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
     }
 
-    /// Whether every quorum includes this node. In a joint configuration, only the old voters are considered, because a candidate
-    /// may still use the previous configuration.
+    /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
+    /// old voters are considered, because a candidate may still use the previous configuration.
     pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
         let half = if self.is_joint() {
             &self.outgoing
@@ -130,7 +140,7 @@ impl Group {
         self.barrier().filter(|_| is_witness)
     }
 
-    /// Whether the replica is joining or quarantined, and has no barrier yet.
+    /// Whether the replica needs a barrier, and has none yet. `is_joining` is true for a quarantined replica too.
     pub(in crate::raft) fn awaits_barrier(&self) -> bool {
         self.is_joining() && self.barrier().is_none()
     }
@@ -145,7 +155,8 @@ impl Group {
         }
     }
 
-    /// Handles a barrier request. A leader confirms it like a read, with a quorum that does not include the sender.
+    /// Handles a barrier request. If possible, this replica issues a barrier on its own. Otherwise a leader confirms its commit
+    /// index as for a read, with a quorum that does not include the sender, and any other replica responds without an index.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
         if self.issue_barrier_without_quorum(from, nonce) {
             return;
@@ -179,7 +190,8 @@ impl Group {
         }
     }
 
-    /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms.
+    /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms. It then
+    /// asks its leader for a snapshot. A witness that knows no leader can now send its join request.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
         self.history.needs_write |= self.barrier_to_store().is_some();
@@ -196,13 +208,16 @@ impl Group {
     /// Whether the candidate's configuration is recent enough for this replica's vote. `candidate_configuration` is the index of
     /// the last configuration change that the candidate has applied.
     ///
-    /// A joining replica needs a barrier at or below `candidate_configuration`. A member refuses a candidate that a later change
-    /// has removed from the voters. Otherwise:
+    /// A joining replica needs a barrier at or below `candidate_configuration`.
+    ///
+    /// A replica that has finished joining refuses a candidate if its own configuration is newer than the candidate's, and does not
+    /// list the candidate as a voter. Otherwise:
     ///
     /// 1. A group of three removes K, which has that change in its log but has not applied it.
     /// 2. The other two commit more entries.
-    /// 3. One of them returns as a new replica, with a barrier that the other has issued without a quorum.
-    /// 4. The new replica elects K before it has received those entries again.
+    /// 3. One of the two loses its replica and joins again, with a barrier that the other has issued without a quorum. That barrier
+    ///    lies before those entries, so the join can finish without them.
+    /// 4. The new replica and K are a quorum of K's old configuration. They elect K, which lacks those entries.
     pub(in crate::raft) fn accepts_candidate_configuration(
         &self,
         candidate: NodeId,
@@ -221,9 +236,9 @@ impl Group {
         }
     }
 
-    /// Sends a voter its barrier without a quorum's confirmation, if this replica is part of each quorum. Returns whether it did.
+    /// Sends the voter `to` a barrier that no quorum has confirmed, if this replica is part of every quorum. Returns whether it did.
     ///
-    /// The replica must also be part of each quorum after each unapplied change in the log. Otherwise:
+    /// This replica must also be part of every quorum of each configuration that is in its log but not yet applied. Otherwise:
     ///
     /// 1. This replica appends the addition of a third voter, and fails.
     /// 2. The other two commit that change and further entries.
@@ -253,8 +268,9 @@ impl Group {
     ///
     /// That holds for the leader itself, and for a peer that has replicated the change that added it.
     ///
-    /// It also holds for a witness whose join request reports a barrier, if the change adds no other voter. The request may be from
-    /// an earlier replica of that witness, so the existing voters must remain able to confirm another barrier.
+    /// It also holds for a witness whose latest join request (`join_round`) says that it has a barrier, but only if `configuration`
+    /// adds no other voter. That request may be from an earlier replica of the witness. The present replica would then still need
+    /// a barrier, so the existing voters must remain able to confirm one.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -275,9 +291,10 @@ impl Group {
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A voter is *ready* if it needs no further barrier. A change of the voters must meet three conditions:
+    /// A voter is *ready* if it needs no further barrier. A change that keeps the voters (`halves`: the new and the old ones) is
+    /// always allowed. Any other change must meet three conditions:
     ///
-    /// - A quorum of the present voters is ready. While the change is pending, `issue_barrier_without_quorum` may refuse.
+    /// - A quorum of the present voters is ready. It is needed because the pending change may prevent barriers without a quorum.
     /// - At least one voter of `next` is ready and is not a witness. A leader would otherwise send the witnesses no entries,
     ///   and could confirm no read.
     /// - A quorum of `next` is ready, or a voter that meets the second condition is part of every quorum of `next`.

@@ -4,7 +4,8 @@
 //! term. Raft's log matching cannot distinguish these two **histories**.
 //!
 //! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
-//! its log. That list is its **lineage**.
+//! its log. That list is its **lineage**. The lineage also keeps the random number of the leader that wrote entry 1, which
+//! identifies the group's **founding**.
 //!
 //! A replica checks a leader before it follows it:
 //!
@@ -15,11 +16,15 @@
 //!    and its messages are ignored ([`super::conflict`]).
 //!
 //! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
-//! connection. A voter checks only some candidates (`Group::needs_check`). Responses need no check, because their senders have
-//! checked this replica.
+//! connection. A voter checks only some candidates (`Group::needs_check`). Raft's responses need no check, because the peer has
+//! checked this replica before it handled the request.
 //!
-//! The check also uses each node's [incarnation](super::incarnation), which is the random id of its data directory. A replica that
-//! may have lost votes or entries is [quarantined](super::quarantine).
+//! The code uses these further terms:
+//!
+//! - A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
+//! - A [**quarantined**](super::quarantine) replica may have lost votes or entries. It neither follows nor votes.
+//! - A summary travels in a **report**, together with the sender's membership. A **removal notice** is a report whose membership
+//!   shows that the receiver is not a member.
 
 use std::sync::Arc;
 
@@ -36,7 +41,7 @@ use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
-/// The maximum number of messages that wait for summaries. The oldest one is dropped, and its sender repeats it.
+/// The maximum number of messages that wait for summaries. Beyond it, the oldest is dropped, and its sender repeats it.
 const MAX_DEFERRED_MESSAGES: usize = 8;
 /// The maximum payload of a deferred message. The limit is low, because thousands of groups run a check at once after a restart.
 const MAX_DEFERRED_BYTES: usize = 1 << 10;
@@ -45,13 +50,13 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// The leader's lineage, while the log still ends with entries that the leader will replace.
+    /// The leader's lineage, if it is not adopted yet because this log still ends with entries that the leader will replace.
     deferred_lineage: Option<Box<Lineage>>,
     /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
-    /// The term and the incarnation in which the present leader was checked.
+    /// The term and the incarnation that the present leader had when it passed its check.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
@@ -95,13 +100,13 @@ struct PendingChecks {
 }
 
 impl History {
-    /// Takes the lineage out of a stored membership.
+    /// Creates the state at the replica's start. The log stores the lineage inside the membership, so this takes it out of `stored`.
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
             deferred_lineage: None,
             needs_write: false,
-            // The nonce is sent in a message field that normally holds a log index. The top bit distinguishes it from a real index.
+            // The nonce is sent in a message field that normally holds a log index. Its top bit is set, unlike that of a real index.
             nonce: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
             verified_term_and_incarnation: None,
             pending: None,
@@ -146,6 +151,7 @@ fn mix(seed: u64, number: u64) -> u64 {
     draw(draw(seed) ^ number)
 }
 
+/// Whether only a leader sends this kind of message.
 fn is_from_leader(rpc: &Rpc) -> bool {
     rpc.scope() == Scope::Leader || matches!(rpc, Rpc::TimeoutNow)
 }
@@ -197,7 +203,8 @@ impl Group {
         self.announce_lineage(own_lineage.with_new_mark(mark, self.log.commit()));
     }
 
-    /// Drops a leader's old marks once all members have an entry of its term. An absent member needs them to compare histories.
+    /// Shortens a leader's long lineage, once all members have an entry of the leader's term. Until then, a member that was absent
+    /// may need the old marks to compare histories.
     pub(in crate::raft) fn prune_term_marks(&mut self) {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let replicated = matched.fold(self.log.commit(), Index::min);
@@ -258,13 +265,15 @@ impl Group {
         };
         let is_incarnation_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
-        // The replica has seen the term of the candidate's last entry, but has no entry from it. It may have refused that term's
-        // leader as a rival, so it checks the candidate. Otherwise:
+        // A candidate is checked if the membership has not recorded its incarnation. It is also checked if this replica has skipped
+        // the term of the candidate's last entry: the replica has reached that term, but has no entry of that term or a later one.
+        // The replica may then have refused that term's leader as a rival. Without this check:
         // 1. The replica elects a candidate that lacks its committed entries.
         // 2. The replica refuses to follow the new leader, which steps down.
-        // 3. That node's log now ends with an entry of a newer term, so it wins the next election too.
+        // 3. The former leader's log now ends with an entry of a newer term, so it wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
+        // A new replica belongs to no particular history yet, so it has nothing to check.
         (!is_incarnation_recorded || has_skipped_term)
             && self
                 .evidence(&self.history_summary())
@@ -311,6 +320,8 @@ impl Group {
     }
 
     /// Responds to a `HistoryRequest`. If the sender's incarnation is not a member, it gets the summary in a removal notice.
+    ///
+    /// A leader adds its match index for the sender, by which the sender detects a rollback of its own disk.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
@@ -361,12 +372,15 @@ impl Group {
 
     /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer.
     fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
-        // A removed replica also uses the incarnations in its removal notices, to recognize its group after further changes.
+        // A recorded incarnation that two replicas have in common shows that they belong to the same group. A removed replica also
+        // uses the incarnations in its removal notices, to recognize its group after further membership changes.
         let reported = self
             .lifecycle
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
         let own = &self.membership.incarnations;
+        // A replica that joins for the first time has only the membership from the join call, which is no evidence.
+        // `is_joining` is also true for a quarantined replica, whose records do count.
         let has_records = !own.is_empty() && (self.is_quarantined() || !self.is_joining());
         let recorded_incarnations = own.iter().chain(reported.into_iter().flatten());
         let recorded_incarnations = recorded_incarnations.filter(|_| has_records);
@@ -400,10 +414,12 @@ impl Group {
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // A leader of an older term has been deposed, so its uncommitted entries prove no conflict.
+        // A comparison considers uncommitted entries only if the summary has `leads` set. A leader of an older term has been deposed,
+        // so its uncommitted entries prove no conflict.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        // While two rivals have no leader, the log that would win an election counts as a leader's, with its uncommitted entries.
+        // While two rivals have no leader, the log that would win an election counts as a leader's. Their conflict would otherwise
+        // be forgotten whenever a leader steps down.
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
             let (own, theirs) = (
                 own.as_leader_if_electable_by(&theirs),
@@ -414,9 +430,11 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let deferred = self.take_deferred(sender);
-        // This replica is an active member of the peer's history if that history lists it, and the peer has sent it a leader's
-        // message or is already a rival. The listing alone is not enough: an operator's quorum recovery (`recovery.rs`) keeps an
-        // excluded replica listed for a while, but sends it nothing.
+        // This replica is an active member of the peer's history if both of these hold:
+        // - The peer's membership lists this replica.
+        // - The peer has sent this replica a leader's message, or is already a rival.
+        // The listing alone is not enough. An operator can force a new quorum that excludes this replica (`recovery.rs`). That
+        // quorum keeps the replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
         let is_active_member =
@@ -428,11 +446,13 @@ impl Group {
             }
             Relation::Same => {
                 self.remove_rival(sender.node);
-                // A log that lacks an entry which this replica has acknowledged was rolled back. The replica must leave and rejoin.
+                // If this log lacks an entry that the replica has acknowledged, its disk was rolled back to an earlier copy. The
+                // replica must then leave and rejoin.
                 if self.lacks_acknowledged_entry(sender.term, &theirs) {
                     self.history.needs_write = true;
                     return self.on_rollback(&reported);
                 }
+                // If the peer has dropped the marks that the check needs, the match is unproven. An export must come first.
                 let is_unexported =
                     matches!(self.history.export, Export::Unneeded | Export::Needed);
                 if is_unexported && !self.is_joining() && theirs.has_dropped_marks_to_check(&own) {
@@ -485,8 +505,8 @@ impl Group {
 
     /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
     ///
-    /// Its deferred messages are dropped, except for vote requests with a shorter log. Raft refuses those, but this replica learns
-    /// the candidate's term from them. Each of the replica's own campaigns could otherwise be a term behind.
+    /// The peer's deferred messages are dropped, except for vote requests whose log is less up to date than this one. Raft refuses
+    /// those, but this replica learns the candidate's term from them. Each of its own campaigns could otherwise be a term behind.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -506,8 +526,10 @@ impl Group {
     /// Whether the histories differ because a [quorum recovery](super::recovery) has excluded one of the two replicas.
     ///
     /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
-    /// so the term of a log's last entry shows the number of recoveries. The current term does not, because an excluded replica can
-    /// learn it from the other side. `is_active_member` says whether the peer's history still uses this node as a member.
+    /// so the term of a log's last entry shows how many recoveries that log has been through. The current term does not show this,
+    /// because an excluded replica can learn it from the recovered group.
+    ///
+    /// `is_active_member` says whether the peer's history still uses this node as a member.
     fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
         let own_recoveries = recovery_count(self.log.last_term());
         let peer_recoveries = recovery_count(peer.last_term());
@@ -523,6 +545,7 @@ impl Group {
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
+        // If the acknowledged entry is of the leader's term, this log must end in that term.
         let is_acknowledged_in_term =
             mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
@@ -547,9 +570,10 @@ impl Group {
         self.handle_deferred(deferred);
     }
 
-    /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick. Otherwise:
+    /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
+    /// Without that second request:
     ///
-    /// 1. A candidate's pre-vote causes this tick's only request.
+    /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
     fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
@@ -594,7 +618,7 @@ impl Group {
         }
         self.history.deferred_lineage = None;
         let own = &self.history.lineage;
-        // `founding` is the random number of the leader that wrote entry 1. A replica with committed entries keeps its own.
+        // A replica with committed entries keeps its own founding, if it knows one. It keeps its whole lineage if the leader has none.
         let lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
@@ -604,7 +628,7 @@ impl Group {
             if own.has_same_founding(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
                 // truncated now.
-                self.log.seal(); // Encodes the newest entries into a block first.
+                self.log.seal(); // Encodes the staged entries into a block, so that the truncation covers them.
                 self.log.truncate(Index(1));
                 self.on_truncate(Index(1));
             }

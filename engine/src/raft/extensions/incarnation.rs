@@ -15,14 +15,16 @@
 //!
 //! # Outdated records
 //!
-//! A lagging replica may still have a node's old incarnation on record after the new one has joined. It accepts the new one:
+//! A lagging replica may still have a node's old incarnation on record after the new one has joined. The replica accepts the new
+//! incarnation in two cases:
 //!
-//! - As leader, if the leader's term is later than the term of the replica's last applied configuration change. Their logs must
+//! - The node is a leader, and its term is later than the term of the replica's last applied configuration change. Their logs must
 //!   not have diverged ([`super::history`]).
-//! - As candidate, if the candidate has applied a newer configuration, and thus has the more recent record.
+//! - The node is a candidate that has applied a newer configuration, and thus has the more recent record.
 //!
-//! A leader's match index may be outdated too, because the old incarnation has acknowledged those entries. A replica therefore
-//! limits the commit index in a heartbeat until its own incarnation is recorded (`Group::heartbeat_commit_limit`).
+//! A leader's match index for a wiped node may be outdated too, because it counts the entries that the old incarnation has
+//! acknowledged. A replica therefore does not fully trust the commit index in a heartbeat until its own incarnation is recorded
+//! (`Group::heartbeat_commit_limit`).
 //!
 //! # How a wiped node returns
 //!
@@ -30,12 +32,12 @@
 //! count. It recovers without an operator:
 //!
 //! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
-//! 2. The member responds with a `RemovalNotice`, whose membership has the other incarnation.
+//! 2. The member responds with a `RemovalNotice`. This message reports the member's membership, which has the other incarnation.
 //! 3. The replica checks that the notice is current ([`super::removal`]), and that the two logs have not diverged. It then stops
-//!    voting and campaigning. An earlier release ignores the notice, because the membership in it still lists its node.
+//!    voting and campaigning. A replica of an earlier release ignores the notice, because that membership still lists its node id.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
-//! 5. The leader removes the recorded incarnation, and adds the new one. The recorded one may still be running, so the leader waits
-//!    until it has not responded for an election timeout, and until the join request is repeated ([`super::joining`]).
+//! 5. The leader removes the old incarnation, and adds the new one. The old one may still be running, so the leader first waits
+//!    until the old one has been silent for an election timeout, and the new one has repeated its join request ([`super::joining`]).
 
 use std::collections::BTreeMap;
 
@@ -47,7 +49,8 @@ use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
-/// Election timeouts between the membership requests of a replica that has a leader, but no recorded incarnation.
+/// A replica that has a leader, but no recorded incarnation, periodically asks its peers for their membership. This is the period,
+/// in election timeouts.
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 /// The identity of a node and of its data directory.
@@ -57,7 +60,8 @@ pub struct Identity {
     pub node: NodeId,
     /// The random id of the node's data directory, by which a group detects a wiped node. The value 0 disables that check.
     pub incarnation: u64,
-    /// The newest command format that the node supports. See [`Formats`](crate::raft::formats::Formats).
+    /// The newest version of the state machine's command format that the node supports.
+    /// See [`Formats`](crate::raft::formats::Formats).
     pub format: u32,
 }
 
@@ -73,7 +77,7 @@ impl Identity {
 }
 
 impl Group {
-    /// Whether this message is accepted from the sender's incarnation. An uncounted sender may get a removal notice.
+    /// Returns whether this message is accepted from the sender's incarnation. May also send a removal notice to an uncounted sender.
     ///
     /// A leader also remembers the incarnations of responding peers, and enforces them before the group has recorded them.
     pub(in crate::raft) fn accepts_sender_incarnation(
@@ -84,7 +88,7 @@ impl Group {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
         let skips_incarnation_check = match rpc {
-            // A join request must name the incarnation of its connection.
+            // A node's own join request must name the same incarnation as the connection on which it arrives.
             Rpc::Join { request, .. } if request.node == from => {
                 if is_other_incarnation {
                     self.send_report(from, Rpc::RemovalNotice);
@@ -99,7 +103,8 @@ impl Group {
                 }
                 return true;
             }
-            // Another incarnation of a member can lead only in a later term than that of the last applied configuration change.
+            // A leader's messages. If the leader is not the recorded incarnation, the record must be outdated. That is possible only
+            // if the leader's term is later than that of the last applied configuration change, which is at `membership.index`.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -107,7 +112,7 @@ impl Group {
             | Rpc::TimeoutNow => {
                 !is_other_incarnation || Some(sender.term) > self.log.term(self.membership.index)
             }
-            // These messages count towards no quorum, so any incarnation may send them.
+            // These messages count towards no quorum, so any incarnation may send them. `Join` here is a request for another node.
             Rpc::MembershipRequest
             | Rpc::WakeUp
             | Rpc::RemovalNotice(_)
@@ -141,8 +146,8 @@ impl Group {
             rpc,
             Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
-        // An accepted message also gets a removal notice if it is sent periodically. An uncounted sender thus learns of its state
-        // even if all its messages are accepted.
+        // An uncounted sender gets a removal notice for each refused message, and for each periodic one. It thus learns that it is
+        // uncounted even if all its messages are accepted.
         if is_other_incarnation && (is_periodic || !skips_incarnation_check) {
             self.send_report(from, Rpc::RemovalNotice);
         }
@@ -179,6 +184,7 @@ impl Group {
     /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
     /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
+        // The newest known membership: a peer's report that excludes this replica, or else the applied membership.
         let known = self
             .report_of_other_incarnation()
             .unwrap_or(&self.membership);
@@ -210,7 +216,8 @@ impl Group {
     ///
     /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
     /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
-    /// 3. The other members have no record of its incarnation, so it does not step down for them, and leads alone again.
+    /// 3. The other members have no record of its incarnation to show that they belong to its group. The restored member therefore
+    ///    does not step down for them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let adds_member = |change: &Change| !self.configuration.contains(change.node());
         let mut change = change.clone();
@@ -250,6 +257,7 @@ impl Group {
         if incarnations.is_empty() || !is_due {
             return;
         }
+        // `Change::Update` leaves the member's role unchanged.
         let updates = incarnations.keys().copied().map(Change::Update).collect();
         let change = ConfChange {
             incarnations,
@@ -286,8 +294,8 @@ impl Group {
 
     /// Returns the role and address with which an uncounted replica rejoins, or `None` if the replica must not be deleted yet.
     ///
-    /// A replica that has data, or may have lost its log, waits for the notices of a quorum. A single member that has
-    /// sent a notice may lack that data.
+    /// A replica that has entries, or may have lost its log (is quarantined), waits for the notices of a quorum. One notice is not
+    /// enough, because its sender may lack data that the deletion would destroy.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let has_data = self.log.last() > Index::ZERO || self.is_quarantined();
@@ -302,13 +310,15 @@ impl Group {
         let Some(own_record) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // The wiped node was bootstrapped again, with a list of members. If that list equals the group's initial members (its
-        // founders), its address may be outdated, and the group's record is used. Any other list has the node's current address.
+        // Index zero means that this replica's membership is the list with which the wiped node was bootstrapped again. If that list
+        // repeats the group's initial members (its founders), this node's address in it may be outdated, so the reported address is
+        // kept. Any other list has the node's current address, which is used instead.
         if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
             member.address = own_record.address.clone();
         }
         // A joining voter is a learner at first, and announces its supported command format (`formats.rs`) before it is promoted.
-        // A learner without that announcement has therefore lost its disk while joining, and still needs the promotion.
+        // If the group has a learner without that announcement, the node has therefore lost its disk while joining. It rejoins as a
+        // voter if its own membership lists it as one.
         let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
         if missed_promotion && own_record.role == MemberRole::Voter {
@@ -335,8 +345,8 @@ impl Group {
         }
     }
 
-    /// Counts a tick, and returns whether the replica must ask its peers for their membership now. It asks periodically while it is
-    /// uncounted, or while its incarnation is not recorded.
+    /// Advances the request timer by one tick, and returns whether the replica must ask its peers for their membership now. It
+    /// asks periodically while it is uncounted, or while its incarnation is not recorded.
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {

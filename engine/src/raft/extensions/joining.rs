@@ -5,8 +5,8 @@
 //!
 //! | The node is | It asks to be | The leader |
 //! |---|---|---|
-//! | No member | A voter or a learner | Adds it as a learner. |
-//! | No member | A witness, which votes but stores no data | Adds it as a witness, once the request is repeated. |
+//! | Not a member | A voter or a learner | Adds it as a learner. |
+//! | Not a member | A witness, which votes but stores no data | Adds it as a witness, once the request is repeated. |
 //! | A learner | A voter | Promotes it, once it has caught up (thesis §4.2.1). |
 //! | A member | At another address | Updates the address. |
 //! | A member whose disk was wiped | Anything | Removes it, and then adds it as a new node. |
@@ -17,11 +17,12 @@
 //! # From a new replica to a voter
 //!
 //! 1. The new replica sends `Join` to any member, which forwards it to the leader.
-//! 2. The replica also asks the leader for the commit index, which a quorum confirms. This index is its **barrier**: it supports no
-//!    candidate and accepts no snapshot that is older ([`super::barrier`] gives the reason).
+//! 2. The replica also asks the leader for the commit index, which a quorum confirms. This index is the replica's **barrier**. The
+//!    replica votes for no candidate and accepts no snapshot that is behind the barrier. Its node may have been a member before,
+//!    and entries that it acknowledged then could otherwise be lost ([`super::barrier`]).
 //! 3. The leader adds the node as a learner, and sends it appends.
 //! 4. The replica accepts no entries yet. Once it has its barrier, it asks for a snapshot.
-//! 5. The replica installs the snapshot, and is a member from then on. Until then it is *joining*, and never campaigns.
+//! 5. The replica installs the snapshot, and regards itself as a member from then on. Until then it is *joining*, and never campaigns.
 //! 6. The learner sends `Join` again, and the leader promotes it.
 
 mod goal;
@@ -36,11 +37,12 @@ use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
-/// The minimum ticks between two join requests for the second to count as a repetition. Closer requests may be one delayed burst.
+/// Some changes wait for a repeated join request, which shows that its sender still runs. A request counts as a repetition only if
+/// it arrives at least this many ticks after the previous one. Closer requests may be old ones that were delayed together.
 const MIN_REPEAT_TICKS: u64 = 2;
-/// The maximum election timeouts between two join requests for the second to count as a repetition.
+/// A join request counts as a repetition only if it arrives within this many election timeouts of the previous one.
 const MAX_REPEAT_TIMEOUTS: u32 = 4;
-/// The maximum election timeouts that a learner's last round of catching up may take.
+/// A learner is promoted only if its last round of catching up ([`JoinRound`]) took at most this many election timeouts.
 const MAX_ROUND_TIMEOUTS: u32 = 2;
 
 /// A leader's record of a node's latest join request. Each request begins a round in which a learner catches up (thesis §4.2.1).
@@ -59,7 +61,7 @@ pub(in crate::raft) struct JoinRound {
 impl Group {
     /// Handles a `Join` request. A follower forwards it to the leader, unless another member has already forwarded it.
     ///
-    /// The transport must reach the node before the node is a member, so its address is reported in `Effects::learned`.
+    /// Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.
     pub(in crate::raft) fn on_join(
         &mut self,
         from: NodeId,
@@ -106,7 +108,7 @@ impl Group {
         };
         let address = request.member.address.clone();
         change.addresses.insert(request.node, address);
-        let has_incarnation = request.incarnation != 0;
+        let has_incarnation = request.incarnation != 0; // 0 means none
         if has_incarnation && !is_removal {
             change
                 .incarnations
@@ -124,8 +126,8 @@ impl Group {
 
     /// Adds a wiped node as soon as the removal of its former incarnation is applied.
     ///
-    /// The leader does not wait for another request, to keep the time between the two changes short. A node that is wiped again in
-    /// that time looks like a member that has left, and does not rejoin by itself.
+    /// The leader does not wait for another request, because the time between the two changes must be short. A node that is wiped
+    /// once more in that time looks like a member that has left, and does not rejoin by itself.
     pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -164,7 +166,7 @@ impl Group {
             // The node seems to be wiped. The recorded incarnation is removed only on two conditions:
             // - The request is repeated. Between two requests, the sender checks that no other process with its node id runs at the
             //   recorded address.
-            // - The recorded incarnation does not respond. If it does, the request is a delayed one.
+            // - The recorded incarnation does not respond. If it does, the request is a delayed one from an earlier disk.
             let may_remove =
                 self.note_and_check_repeat(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
@@ -212,10 +214,10 @@ impl Group {
 
     /// Records a join request, and returns whether it repeats a recent one. A repetition shows that the sender still runs.
     ///
-    /// A witness has its vote at once, so it is added only on a repeated request. Otherwise:
+    /// A witness counts as a voter as soon as it is added, so it is added only on a repeated request. Otherwise:
     ///
     /// 1. The witness's request is delayed, for example in a paused process.
-    /// 2. The caller cancels the join, and the replica is deleted.
+    /// 2. The application cancels the join, and the witness's replica is deleted.
     /// 3. The request arrives, and the group depends on a voter that does not exist.
     fn note_and_check_repeat(&mut self, request: &JoinRequest) -> bool {
         let previous = self.note_join_request(request);
@@ -239,7 +241,7 @@ impl Group {
     /// Lets a wiped node's next request count as a repetition, however soon it follows.
     ///
     /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation ([`Self::replacing_incarnation`]),
-    /// the shard calls this for the other groups, which then need not wait.
+    /// the leader's event loop calls this for the other groups, which then need not wait for [`MIN_REPEAT_TICKS`].
     pub(crate) fn skip_rejoin_delay(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
@@ -266,7 +268,8 @@ impl Group {
         previous.filter(|previous| previous.incarnation == round.incarnation)
     }
 
-    /// Records whether a joining witness still lacks its barrier. Its first request never adds it, so that one is skipped.
+    /// Records whether a joining witness still lacks its barrier. At the node's first request there is no record to update yet.
+    /// That is harmless, because a first request never adds a witness.
     fn note_lacks_barrier(&mut self, node: NodeId, lacks_barrier: bool) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)

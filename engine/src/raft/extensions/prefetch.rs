@@ -1,7 +1,8 @@
 //! Prefetches a replica's state into the CPU cache before the replica is run. See [`crate::prefetch`].
 //!
 //! The address behind a pointer is known only when the pointer has been read, and that read stalls unless the pointer is cached.
-//! Prefetching therefore has two steps. `prefetch_near` loads the structures whose pointers `prefetch_far` follows later.
+//! Prefetching therefore has two steps. The caller first calls `prefetch_near`, which loads the structures that `Group` points to.
+//! It calls `prefetch_far` a little later, when those structures are cached and their own pointers can be read without a stall.
 
 use crate::prefetch;
 use crate::raft::{Group, Role};

@@ -14,12 +14,15 @@
 //!
 //! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier).
 //! 2. It proposes its own removal.
-//! 3. It asks the members for their membership. A member that has applied the removal responds with a `RemovalNotice`.
+//! 3. It asks each member for the membership that it has applied. A member that has applied the removal responds with a
+//!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! This is safe because the other members commit the removal without this replica. Every later election thus needs the vote of a
-//! member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per term, so
-//! the replica's forgotten vote cannot give a term two leaders.
+//! Messages can be lost, so the replica repeats its requests periodically. One such repetition is a *round*.
+//!
+//! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
+//! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
+//! term, so the replica's forgotten vote cannot give a term two leaders.
 
 use rand::Rng;
 
@@ -34,7 +37,8 @@ use crate::types::{Index, NodeId, Term};
 
 /// The replica repeats the proposal of its removal after this many rounds of membership requests.
 ///
-/// It does so even if it has some removal notices. The node may have been added again since, and would then get no further notice.
+/// Without any removal notice, the replica proposes in every round. With notices from less than a quorum, it must still repeat the
+/// proposal: the group may have added the node again since, and no further notice would then arrive.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
@@ -42,7 +46,8 @@ const ROUNDS_PER_PROPOSAL: u32 = 4;
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     leader: Option<(Term, NodeId)>,
-    /// The highest index in a barrier response. A proposal for the removal is refused if the membership has changed after it.
+    /// The highest commit index in any barrier response. The proposal of the removal carries this index, and the leader refuses the
+    /// proposal if the membership has changed at a later index.
     highest_barrier_index: Index,
     /// The rounds of membership requests so far.
     request_rounds: u32,
@@ -56,6 +61,7 @@ impl Group {
     /// `reported` is the leader's membership.
     pub(in crate::raft) fn on_rollback(&mut self, reported: &Membership) {
         self.become_follower(self.term(), None);
+        // During a joint configuration, this node may be listed only among the outgoing members.
         let outgoing = reported.joint.iter().flat_map(|joint| &joint.outgoing);
         let mut members = reported.members.iter().chain(outgoing);
         let member = members.find(|(id, _)| **id == self.node);
@@ -63,9 +69,11 @@ impl Group {
             rejoin_member: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
+        // The barrier is not known yet. The nonce identifies the responses to this replica's requests for it.
         let nonce = self.rng.random();
         let barrier = Barrier::new(nonce, /* entry */ None);
         self.lifecycle.await_membership(barrier, Some(quarantine));
+        // The replica's own membership may be outdated, so its requests also go to the members that the leader has reported.
         self.add_contacts(reported.configuration().all());
         self.learn_addresses(reported);
     }
@@ -158,7 +166,8 @@ impl Group {
             self.forward_conf_change(to, /* request */ nonce, change);
         }
         if (request_rounds + 1).is_multiple_of(ROUNDS_PER_PROPOSAL) {
-            self.request_barrier(peers.clone()); // The next proposal needs a newer index if the membership has changed.
+            // The next round repeats the proposal, which needs a newer `highest_barrier_index` if the membership has changed.
+            self.request_barrier(peers.clone());
         }
         for peer in peers {
             self.send(peer, Rpc::MembershipRequest);

@@ -1,10 +1,13 @@
-//! A replica that cannot apply committed entries, and how its state machine gets a usable state again (is *refilled*).
+//! How a replica behaves while it cannot apply committed entries, and how its state machine gets usable data again (is *refilled*).
+//!
+//! In this file, the *state* is the state machine's data, and not the term, the vote or the log.
 //!
 //! | Cause | Remedy |
 //! |---|---|
-//! | The state is lost, and a local snapshot or the whole log remains. | The replica restores it, and applies the log again. |
-//! | The state is lost otherwise, or an unapplied entry is unreadable. | The replica sends `StateMissing`, and gets a snapshot. |
-//! | A newer release wrote the next entry. | The replica halts until its node is upgraded. |
+//! | The state is lost, and a local snapshot or the whole log remains. | The replica rebuilds the state from what remains. |
+//! | The state is lost, and cannot be rebuilt locally. | The replica reports `StateMissing`, and the leader sends a snapshot. |
+//! | An unapplied entry is unreadable. | The replica reports `StateMissing`, and the leader sends a snapshot. |
+//! | A newer release wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
 //! The replica still knows its term, its vote and the terms of all its entries (for the loss of those, see [`super::quarantine`]).
 //! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
@@ -42,8 +45,8 @@ const READ_ATTEMPTS: u32 = 20;
 impl Group {
     /// Handles the loss of the state machine's state.
     ///
-    /// `local_snapshot` is a snapshot to restart from. A snapshot at index 0 is the empty state. It is usable if all later
-    /// entries are in the log and readable. Otherwise the replica waits for a peer's snapshot.
+    /// The replica restarts from `local_snapshot` if all entries after that snapshot are in the log and readable. Otherwise it
+    /// waits for a peer's snapshot. A snapshot at index 0 stands for the empty state.
     pub(in crate::raft) fn on_state_lost(&mut self, local_snapshot: Option<Snapshot>) {
         self.log.await_state();
         let is_usable = |snapshot: &Snapshot| {
@@ -55,10 +58,14 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Discards the entries up to `added_at`, the change that has made this witness a member with data. They have no payloads, so
-    /// no state can be built from them. The gap in the log also shows after a restart that the state is missing.
+    /// Discards the entries that this replica has received as a witness, a member that votes but stores no data. `added_at` is the
+    /// index of the change that has made it a member with data.
+    ///
+    /// Those entries have no payloads, so no state can be built from them. After a restart, the resulting gap in the log also shows
+    /// that the state is missing.
     pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
-        // A witness only skips entries, so the report of the apply stage need not be awaited.
+        // `applying` is the last entry that was queued for the state machine. A witness only skips the queued entries, so they can
+        // count as applied at once.
         let skipped = added_at.min(self.log.applying());
         self.log.on_applied(skipped.max(self.log.applied()));
         self.on_compact(added_at);
@@ -106,12 +113,12 @@ impl Group {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
 
-    /// Whether the entries up to `last` include an uncommitted change that would leave no voter with the state machine's state.
-    /// This replica would then be the only voter that may lead, and it lacks that state.
+    /// Whether the entries up to `last` include an uncommitted configuration change that would leave no voter with the state. That
+    /// is so if this replica lacks the state, and the change makes it the only voter that is not a witness.
     ///
     /// The replica acknowledges no such change. Otherwise:
     ///
-    /// 1. The replica has lost its state, or has just been a witness, which stores no data.
+    /// 1. The replica has lost its state, or was a witness until recently.
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
     pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
@@ -127,7 +134,8 @@ impl Group {
         }
         let is_pending = |index: Index| self.log.commit() < index && index <= last;
         if self.lacks_state() && self.log.has_unscanned_entries() {
-            // The log may have unread changes from before a restart, so the result of a later change is unknown.
+            // After a restart, the stored entries are scanned for configuration changes. Until that scan ends, some changes may be
+            // unknown, and so is the configuration that a later change leads to. Every uncommitted change then counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
             return self.must_scan_before_acknowledging()
                 || known_changes.any(|(index, _)| is_pending(*index));
@@ -136,7 +144,8 @@ impl Group {
             .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
     }
 
-    /// Whether the replica has no state, and has restarted with uncommitted entries that may remove the last voter with a state.
+    /// Whether the replica lacks the state, and has not yet scanned the uncommitted entries from before its restart. One of them may
+    /// remove the last voter with the state.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
         let is_readable = self.log.unreadable() <= self.log.applied();
         self.lacks_state() && is_readable && self.log.has_unscanned_uncommitted()
@@ -146,8 +155,9 @@ impl Group {
         self.is_witness || self.log.is_state_missing()
     }
 
-    /// Whether this replica may campaign without a usable state. No other member has won in time, and the state machine has
-    /// already received all entries that are unreadable now.
+    /// Whether this replica may campaign without a usable state. Both of these conditions must hold:
+    /// - No other member has won an election in time.
+    /// - Any unreadable entries were already queued for the state machine. (`unreadable()` is the last such entry, or zero.)
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -177,8 +187,9 @@ impl Group {
             return;
         }
         if leader.survivors.is_some() {
-            // An operator has made this leader shrink a group that has lost its quorum (`recovery.rs`). The leader must apply those
-            // changes itself, so it cannot transfer. It steps down unless it is already restoring a snapshot.
+            // The group has lost its quorum, and an operator has made this leader remove all members except the `survivors`
+            // (`recovery.rs`). The leader must apply those removals itself, so it cannot transfer. It steps down unless it is already
+            // restoring a snapshot.
             if self.log.is_state_missing() || self.log.is_halted() {
                 self.become_follower(self.hard_state.term, None);
             }
@@ -192,7 +203,8 @@ impl Group {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
         let has_readable_log = self.log.applying() >= self.log.unreadable();
-        // A peer ignores the transfer if it has halted, or has applied a change that takes its vote. Only an election helps then.
+        // A peer ignores the transfer if it has halted, or has applied a change after which it is no longer a voter. Only an election
+        // helps then.
         let has_been_ignored = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
             Some((_, matched)) if !has_readable_log && has_been_ignored(matched) => {

@@ -6,7 +6,8 @@
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
 //! The digests are encoded as a [note](crate::compat::notes), an optional extension that earlier releases ignore. In memory they
-//! are kept in the unrelated field `Membership::formats`, because a new private field would break the released API of `Membership`.
+//! are kept inside the otherwise unrelated field `Membership::formats`, because a new private field would break the released API of
+//! `Membership`.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -18,10 +19,10 @@ use crate::compat::notes::Note;
 use crate::traits::PeerAddress;
 use crate::types::NodeId;
 
-/// The number of a call's members that must still be in the group for the call to count as a repetition. This rule applies only if
-/// the founders are unknown. A call with fewer members needs all of them.
+/// If a group's founders are unknown, a `Bootstrap` call counts as a repetition when this many of the members that it lists are still
+/// in the group. If the call lists fewer members, all of them must be in the group.
 ///
-/// One is too few, because the called node is itself a member of any group that it is asked to create.
+/// One common member would prove nothing, because every call lists the node that receives it.
 const MIN_COMMON_MEMBERS: usize = 2;
 
 /// The digests of the founders. They are `None` if an earlier release has created the group or rewritten its membership.
@@ -34,9 +35,9 @@ pub(in crate::raft) struct Founders(pub Option<Digests>);
 /// Two checksums of a list of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::raft) struct Digests {
-    /// Ids and roles.
+    /// The checksum of the ids and roles.
     roles: u32,
-    /// Ids, roles and addresses.
+    /// The checksum of the ids, roles and addresses.
     with_addresses: u32,
 }
 
@@ -81,6 +82,7 @@ impl Digests {
     fn of(members: &BTreeMap<NodeId, Member>) -> Self {
         let (mut roles, mut with_addresses) = (BytesMut::new(), BytesMut::new());
         for (&id, member) in members {
+            // A blank address keeps the real one out of `roles`.
             put_member(
                 &mut roles,
                 id,
@@ -111,7 +113,7 @@ impl Membership {
         self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
     }
 
-    /// Whether the founders are known, and differ from the members of `call`.
+    /// Whether the founders are known, and differ from `call`, the membership that a `Bootstrap` call lists.
     pub(in crate::raft) fn founders_differ_from(&self, call: &Self) -> bool {
         let founders = self.formats.founders.0;
         founders.is_some_and(|founders| founders != Digests::of(&call.members))
@@ -122,12 +124,13 @@ impl Membership {
         self.formats.founders.0.is_some() && self.formats.founders.0 == other.formats.founders.0
     }
 
-    /// Whether a bootstrap with the members of `call` is a repetition for this group, and needs no change.
+    /// Whether a `Bootstrap` with the membership `call` repeats the one that created this group, and so needs no change.
     pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
         if self.members == call.members {
             return true;
         }
         let requested = Digests::of(&call.members);
+        // `common` has a pair of records for each node that is both in the call and in the present membership.
         let pairs = call.members.iter();
         let mut common = pairs.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.0 {
@@ -138,8 +141,8 @@ impl Membership {
                 founders.roles == requested.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
             }
-            // The founders are unknown. A call with the present ids and roles, but other addresses, asks to correct those
-            // addresses.
+            // The founders are unknown. A call with the present ids and roles, but other addresses, is no repetition: it asks to
+            // correct those addresses.
             None if Digests::of(&self.members).roles == requested.roles => false,
             None => common.count() >= call.members.len().min(MIN_COMMON_MEMBERS),
         }

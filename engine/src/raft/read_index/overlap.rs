@@ -1,4 +1,6 @@
-//! Decides whether a linearizable read starts its own round trip for a read index while earlier ones are in flight.
+//! Decides whether the round trips of linearizable reads may overlap.
+//!
+//! Each such read needs a network round trip, which confirms the leader's commit index (Raft's ReadIndex).
 //!
 //! A read cannot use a round trip that began before the read did. It can start its own, or wait for the current one to end and
 //! share the next with all other waiting reads. Waiting saves messages, but a read then takes up to two round-trip times. Reads
@@ -8,7 +10,7 @@
 
 use crate::types::Moment;
 
-/// The round-trip time below which a link counts as fast. The unit is a thousandth of a tick, so this is 4 ms by default.
+/// A round trip is fast if it takes less than this many thousandths of a tick. With the default tick, that is 4 ms.
 const FAST_ROUND_TRIP: u64 = 40;
 /// A link counts as slow after this many consecutive slow round trips. A busy node causes occasional slow ones on any link.
 const SLOW_ROUND_TRIPS: u8 = 4;
@@ -18,7 +20,8 @@ const MAX_OPEN_ROUND_TRIPS: usize = 32;
 /// A replica's estimate of whether its link is slow.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Overlap {
-    /// The number of further slow round trips after which the link counts as slow. Zero, the initial value, means slow.
+    /// A countdown: each slow round trip decrements it, and a fast one resets it. The link counts as slow while it is zero, which is
+    /// also the initial value.
     slow_trips_left: u8,
 }
 
@@ -32,7 +35,7 @@ impl Overlap {
         };
     }
 
-    /// Whether another round trip may start while `open` are in flight.
+    /// Whether another round trip may start. `open` is the number of round trips in flight.
     pub fn admits(self, open: usize) -> bool {
         open == 0 || (self.slow_trips_left == 0 && open < MAX_OPEN_ROUND_TRIPS)
     }
