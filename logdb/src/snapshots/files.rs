@@ -314,7 +314,8 @@ impl Files {
         let name = Name::Complete(group, index).file_name();
         self.table.lock().groups_with_files.insert(group);
         self.disk.rename(from, &name)?;
-        temporary.name = None; // dropping `temporary` now deletes nothing
+        // The temporary name is gone, so dropping `temporary` must delete nothing.
+        temporary.name = None;
         // Without this sync: 1. the log compacts the entries; 2. power fails; 3. the snapshot is gone too.
         if let Err(error) = self.disk.sync_dir() {
             // If the deletion fails too, the next start may find a complete and valid snapshot, which is harmless.
