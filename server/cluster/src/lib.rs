@@ -3,13 +3,14 @@
 //! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Operators send it
 //! requests ("orders"), and nodes send it reports.
 //!
-//! This crate is internal to the `multiraft` program. Its released items stay compatible, and new items are `#[doc(hidden)]`.
+//! This crate is internal to the `multiraft` program. Items that a release has published stay compatible, and new items are
+//! `#[doc(hidden)]`.
 //!
 //! ```text
 //! orders, reports ─▶ Directory (at the leader) ─▶ Change ─▶ the directory's log ─▶ the Catalog of every node
 //! ```
-//! A [`Catalog`] is a node's copy of the records. It always equals the directory at some revision, so any node can update an older
-//! copy. Client requests read only the local catalog.
+//! A [`Catalog`] is a node's copy of the records. It always equals the directory at some revision, so a node with a newer copy can
+//! update an older one. Client requests read only the local catalog.
 //!
 //! The directory's leader also plans which replicas move to which nodes. [`founding`] builds the first records of a directory.
 //! [`adoption`] checks running nodes before they are added to a directory.

@@ -1,6 +1,7 @@
 //! The ranges of group ids, and helpers that read the record of one group.
 //!
-//! The records are stored in the *directory*, which is the cluster's metadata group.
+//! The records are stored in the *directory*, which is the cluster's metadata group. The directory's leader and the nodes that keep
+//! copies of the records both use these helpers.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_proto::cluster::group_record::State;
@@ -15,8 +16,8 @@ pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
 /// excluded.
 pub(crate) const RETENTION_MILLIS: u64 = 24 * 3600 * 1000;
 
-/// Returns the id of the directory's group. Each recovery of the directory starts a new generation with a new id, because a node
-/// never bootstraps an id twice.
+/// Returns the id of the directory's group. Each recovery of the directory from a lost quorum starts a new *generation*. A generation
+/// needs a new id, because a node never bootstraps an id twice.
 ///
 /// The ids fall in steps of two to skip `u32::MAX - 1`, which stands for "no default group".
 pub fn directory_group(generation: u32) -> u32 {
@@ -38,7 +39,8 @@ pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
     !is_live(group) || group.successor != 0
 }
 
-/// Returns the nodes that have a replica of a group, or are getting one.
+/// Returns the nodes that have a replica of a group, or are getting one: the voters (`nodes`), the learners and witnesses
+/// (`other_members`), and the target of a replica move.
 pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     let current = group.nodes.iter().chain(&group.other_members).copied();
     let move_target = group
@@ -48,7 +50,7 @@ pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     current.chain(move_target)
 }
 
-/// Whether a replica, as it describes itself in a `Sighting`, belongs to the group of a record with the same id.
+/// Whether a replica belongs to the group of a record with the same id. A `Sighting` is the replica's own report of its group.
 ///
 /// Ids that the directory allocates are unique. Two manually bootstrapped groups can have the same id, so for those the replica and
 /// the record must have a member in common.

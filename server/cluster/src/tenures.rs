@@ -1,4 +1,5 @@
-//! Detects that two copies of the directory's records have divergent histories.
+//! Detects that two copies of the directory's records have divergent histories. The directory's leader tags what it writes, and the
+//! nodes compare the tags when they exchange records.
 //!
 //! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of them, a [`Catalog`].
 //! Revision numbers alone cannot reveal a divergence:
@@ -6,7 +7,7 @@
 //! 1. The disks of a majority of the directory's members are rolled back.
 //! 2. The directory's leader allocates revisions and group ids a second time.
 //! 3. A node with the first history returns, and accepts the new records as updates.
-//! 4. That node serves one tenant's data to another, or deletes that data when the other tenant is purged.
+//! 4. That node serves one tenant's data to another, or deletes that data when the other tenant's group is permanently deleted.
 //!
 //! Each leader therefore tags its revisions with a random number, its *tenure*. The directory has a group record for itself, which
 //! lists the first revision of each tenure. Two copies have the same history if they agree on the tenure of their last common
@@ -46,6 +47,7 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let (Some(old), Some(first)) = (catalog.directory(), batches.first_mut()) else {
         return;
     };
+    // `since` is the revision that precedes a batch.
     let first_revision = first.since + 1;
     let mut tenures = old.tenures.clone();
     tenures.push(Tenure { id, first_revision });
@@ -81,7 +83,7 @@ impl Catalog {
         })
     }
 
-    /// Whether the records belong to this directory, but to a divergent history.
+    /// Whether `records`, which another node has sent, belong to the same directory as this catalog, but to a divergent history.
     #[doc(hidden)]
     pub fn contradicts(&self, records: &Records) -> bool {
         let (Some(own), Some(other)) = (self.cluster(), &records.cluster) else {
@@ -93,8 +95,8 @@ impl Catalog {
         // The comparison uses the older of the two generations.
         let id = directory_group(own.generation.min(other.generation));
         let Some(theirs) = records.groups.iter().find(|group| group.group_id == id) else {
-            // The records lack the directory's own record, so they all have one tenure. They can be checked only if they span this
-            // catalog's revision.
+            // A new tenure always changes the directory's own record. The records lack it, so they all have one tenure. They can be
+            // checked only if their range of revisions includes this catalog's revision.
             return own.generation == other.generation
                 && (records.since..=other.revision).contains(&own.revision)
                 && own.revision > 0

@@ -43,7 +43,7 @@ pub const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(16);
 pub struct View {
     /// The directory's group and term, if this node is its Raft leader.
     pub group_and_term: Option<(GroupId, Term)>,
-    /// The cluster-wide record in the node's own copy. It shows how recent that copy is.
+    /// The cluster-wide record in the node's own copy of the records. Its revision shows how recent that copy is.
     pub copy: ClusterRecord,
     /// The monotonic time.
     pub now: Duration,
@@ -74,7 +74,7 @@ pub enum Next {
     Done(Changed),
 }
 
-/// The result of a step: any records to apply to the node's copy, and the caller's next action.
+/// The result of a step: the committed records, if any, that the caller applies to the node's copy, and the caller's next action.
 pub type Step = Result<(Option<Records>, Next), Status>;
 
 /// The limits of a leader. The simulator lowers them.
@@ -99,9 +99,10 @@ impl Default for Limits {
 pub struct Leader {
     /// The directory's group id, and the term in which this node leads it.
     group_and_term: (GroupId, Term),
-    /// The random number that tags this leader's revisions.
+    /// The random number that tags the revisions that this leader writes, so that divergent histories can be detected.
     tenure: NonZeroU64,
     limits: Limits,
+    /// The leader's state: the committed records, and the nodes' status reports.
     directory: Directory,
     /// The records with which the term starts. They are moved into `directory` once the log has them all.
     initial_records: Option<Records>,
@@ -170,6 +171,7 @@ impl Leader {
         }
     }
 
+    /// Returns the state on which the next change is computed. Fails if this node may no longer lead.
     fn begin_change(&mut self, view: &View) -> Result<&mut Directory, Status> {
         self.check(view)?;
         assert!(self.unwritten_batches.is_empty(), "two changes overlap");
@@ -196,12 +198,14 @@ impl Leader {
         self.advance(view, None)
     }
 
+    /// Applies the batch that the log has just committed, and continues the change.
     fn on_written(&mut self, view: &View, outcome: Result<(), Status>) -> Step {
         outcome.inspect_err(|_| self.has_failed = true)?;
         let batch = self
             .unwritten_batches
             .pop_front()
             .expect("a write was under way");
+        // The batches that fill an empty log are not applied one by one: `advance` installs all initial records at the end.
         if self.initial_records.is_some() {
             return self.advance(view, None);
         }
@@ -251,7 +255,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether the process was paused, and may have been deposed meanwhile. A round or a response then needs a read index first.
+    /// Whether the process was paused, so that another leader may have been elected meanwhile. The caller must then confirm its
+    /// leadership with a read index before it runs a round or responds.
     pub fn was_paused(&self, now: Duration) -> bool {
         now >= self.last_round + 2 * MAX_ROUND_TIME
     }
@@ -262,7 +267,7 @@ impl Leader {
     }
 
     /// Returns the nodes that do not report, and the interval until the next call. The caller compares records with those nodes,
-    /// so that the side with the older copy is updated.
+    /// so that the side with the older copy is updated. `own` is the id of this node.
     pub fn next_comparison(&mut self, own: NodeId) -> (Vec<NodeId>, Duration) {
         let nodes = nodes_to_compare(&self.directory, own);
         self.compare_interval = match nodes[..] {

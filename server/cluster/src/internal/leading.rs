@@ -1,5 +1,5 @@
 //! The stateless decisions of the directory's leader: whether it may lead, which records a request (an `Order`) changes, and when
-//! that request is complete.
+//! that request is complete. The leader's step function (`leader`) and the server's request handler call them.
 //!
 //! The *directory* is the Raft group that stores the records of all nodes and groups. Each node also keeps a *copy* of the records.
 //! A *recovery* replaces a directory that has lost its quorum, and raises its `generation`.
@@ -32,8 +32,8 @@ pub fn divergent_histories_error() -> Status {
 /// Checks that a node may lead the directory's Raft group `group`. `log` is the cluster record according to that group's log, and
 /// `copy` is the one in the node's own copy.
 ///
-/// The copy is ahead of the log after a recovery, or after the log was rolled back. Such a node must not lead, because it would
-/// give out ids and revisions a second time.
+/// The copy can be ahead of the log after a recovery, or after the log was rolled back. A node with such a copy must not lead, because
+/// it would give out ids and revisions a second time.
 pub(super) fn check_log_is_current(
     group: GroupId,
     log: &ClusterRecord,
@@ -54,7 +54,9 @@ pub(super) fn check_log_is_current(
 /// The list includes nodes that a recovery has retired (removed for good), because they may still run the former directory.
 pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
+    // A node's `wish` is the mode that was requested for it.
     let is_retired = |node: &&NodeRecord| node.wish() == Wish::Retired;
+    // A retired node is skipped if an active node has taken over its address.
     let has_unused_address = |node: &&NodeRecord| {
         catalog
             .nodes()
@@ -85,6 +87,7 @@ pub fn needs_reports(order: &Order) -> bool {
 /// so [`Directory::enrol`] handles it separately.
 pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Result<Change, Status> {
     match order {
+        // A `Barrier` only confirms the leadership. `Survey` and `Plan` only read the cluster's state and the planned replica moves.
         Order::Barrier(_) | Order::Survey(_) | Order::Plan(_) | Order::Adopt(_) => {
             Ok(Change::default())
         }
@@ -110,7 +113,7 @@ pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Resu
 pub enum Completion<'a> {
     /// The order is complete.
     Done(&'a GroupRecord),
-    /// The fence is not logged yet, but no other operation depends on it. It gives the group a name, or lets it serve again.
+    /// The fence is not logged yet, but the caller need not wait for it: the fence only gives the group a name, or lets it serve again.
     Unlogged(&'a GroupRecord),
     /// The fence is not logged yet, and it takes away the group's name or clients. The status is the error for a caller that stops
     /// waiting.
@@ -124,12 +127,12 @@ pub fn completion<'a>(
     group: GroupId,
 ) -> Result<Completion<'a>, Status> {
     let record = catalog.find(&group.to_string())?;
-    let by_pending_fence = |record: &'a GroupRecord| match record.pending {
+    let done_or_unlogged = |record: &'a GroupRecord| match record.pending {
         Some(_) => Completion::Unlogged(record),
         None => Completion::Done(record),
     };
-    // A sealed group must refuse all clients, because it is deleted or replaced. `pending.names` are the group's former names.
-    let blocks_name_or_tenant = record
+    // A group is sealed if it must refuse all clients, because it is deleted or replaced. `pending.names` are its former names.
+    let must_await_fence = record
         .pending
         .as_ref()
         .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
@@ -142,15 +145,16 @@ pub fn completion<'a>(
                 label(record)
             )));
         }
+        // The replaced group is already deleted, so only the fence of its successor can still be missing.
         Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
-            by_pending_fence(catalog.find(&request.successor.to_string())?)
+            done_or_unlogged(catalog.find(&request.successor.to_string())?)
         }
-        _ if blocks_name_or_tenant => Completion::Pending(Status::failed_precondition(format!(
+        _ if must_await_fence => Completion::Pending(Status::failed_precondition(format!(
             "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
              completes when most of the nodes {} take writes, or when the command is repeated with --force",
             label(record),
             list(&record.nodes)
         ))),
-        _ => by_pending_fence(record),
+        _ => done_or_unlogged(record),
     })
 }

@@ -3,14 +3,14 @@
 //! ```text
 //! the new node joins as a learner ─▶ it catches up ─▶ a leaving leader transfers leadership ─▶ one joint change swaps both
 //! ```
-//! The group never has a fourth voter, even briefly, because it would then not survive the loss of the zone with two voters. The
-//! Raft core refuses the swap unless a majority of both configurations responds. Each step follows from the membership and the
-//! record, so a new leader can continue the move.
+//! The directory (the cluster's metadata group) writes each move into its *record* of the group. A [`Steward`] runs on each node,
+//! compares the records with the local replicas, and returns the next [`Action`] for each. It calls this module on a group's leader.
+//!
+//! A move never adds an extra voter, even briefly. With a fourth voter, one of three zones would hold two voters, and the loss of that
+//! zone would cost the quorum. The Raft core refuses the swap unless a majority of both configurations responds. Each step follows
+//! from the membership and the record, so a new leader can continue the move.
 //!
 //! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
-//!
-//! The directory (the cluster's metadata group) writes each move into the group's record. A [`Steward`] runs on each node, compares
-//! the records with the local replicas, and returns the next [`Action`] for each.
 
 use std::time::Duration;
 
@@ -49,7 +49,8 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
 }
 
 impl Steward<'_> {
-    /// Returns a member whose node has changed its address, and the new address. Pinned (manually placed) groups are skipped.
+    /// Returns a member whose node has a new address in the catalog (this node's copy of the records), and that address. Pinned
+    /// (manually placed) groups are skipped.
     pub(super) fn member_with_new_address(
         &self,
         record: &GroupRecord,
@@ -82,15 +83,15 @@ impl Steward<'_> {
         mut sighting: Sighting,
         waited: Duration,
     ) -> Action {
-        // A move to an outcast is skipped. An outcast is a node that a quorum recovery has left out of the group. It is about to
-        // delete its replica, even if that replica has only just joined.
+        // A move is skipped if it is being rolled back (`is_undone`), or if its target is an outcast: a node that a quorum recovery has
+        // left out of the group. An outcast is about to delete its replica, even if that replica has only just joined.
         let active_move = record
             .r#move
             .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
         // The move is also skipped until the record shows the latest quorum recovery, so that its learner is removed below.
         // That learner may have joined the group both before and after the recovery, and may hold the discarded history.
         let active_move = active_move.filter(|_| !shows_unrecorded_recovery(record, &sighting));
-        // `other_members` lists the members that are not voters with data. All but the move's target are removed.
+        // `other_members` lists the learners and witnesses. All of them are removed, except for the move's target.
         let mut extra_members = sighting
             .other_members
             .iter()
@@ -101,6 +102,7 @@ impl Steward<'_> {
         };
         if let Some(extra) = extra_members.next().copied() {
             // The removal waits, because the learner may belong to a move in a newer record that has not arrived here yet.
+            // `CONTACT_LIFETIME` is the time for which this node's copy of the records counts as current without a new confirmation.
             if waited < CONTACT_LIFETIME && record.r#move.is_none_or(|step| step.to != extra) {
                 return Action::Wait;
             }
@@ -113,6 +115,7 @@ impl Steward<'_> {
             change.changes.push(Change::Update(node));
             change.addresses.insert(node, address);
         } else if let Some(step) = active_move.filter(|_| sighting.nodes == record.nodes) {
+            // The record lists the group's current voters, so the move can continue.
             match self.next_step(step, status) {
                 Next::Change(changes) => change.changes = changes,
                 Next::TransferLeadership(target) => return Action::TransferLeadership(target),
@@ -139,8 +142,8 @@ impl Steward<'_> {
         let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
         let to = NodeId::new(step.to);
         if let Some(to) = to.filter(|to| !membership.members.contains_key(to)) {
-            // A group refuses two members at one address. The former member cannot respond, so its removal does not weaken the
-            // quorum.
+            // A group refuses two members at one address. If the new node has taken over the address of the leaving member, that member
+            // is therefore removed first. It cannot respond any more, so its removal does not weaken the quorum.
             let address = self.address_of(to);
             return match from
                 .filter(|from| Some(&membership.members[from].address) == address.as_ref())
@@ -160,6 +163,8 @@ impl Steward<'_> {
                     && follower(status, node)
                         .is_some_and(|progress| progress.matched >= membership.index))
         };
+        // A node's `wish` is the mode that was requested for it. A retired node has left the cluster for good. A failing node runs, but
+        // its disk has hung or failed.
         let is_retired_or_failing = |node: NodeId| {
             self.catalog
                 .node(node.get())
@@ -176,6 +181,7 @@ impl Steward<'_> {
             );
             return Next::Wait(COPY_PERCENT, waits_for);
         }
+        // A leader that is being removed first transfers its leadership to the remaining member with the longest log.
         if from == Some(me) {
             let targets = membership.members.keys().copied();
             let targets =
@@ -191,7 +197,7 @@ impl Steward<'_> {
         Next::Change(promotion.into_iter().chain(removal).collect())
     }
 
-    /// Returns the wait for a learner that is still catching up, or `None` once it has caught up.
+    /// Returns `Next::Wait` while a learner is still catching up, or `None` once it has caught up.
     fn wait_for_learner(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
         let progress = follower(status, learner);
         let replicated = progress.filter(|progress| progress.state == ProgressState::Replicate);

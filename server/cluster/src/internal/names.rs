@@ -1,4 +1,4 @@
-//! Looks up which group a name refers to, and which replicas must not serve.
+//! Looks up which group a name refers to, and which replicas must not serve. A node calls this module to route client requests.
 //!
 //! The directory (the cluster's metadata group) keeps a record of each group. The `Catalog` is a node's copy of these records.
 //! The directory assigns the ids from `FIRST_GROUP_ID` on. Lower ids belong to groups that an operator has bootstrapped by hand.
@@ -19,7 +19,7 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 }
 
 /// Whether the replica on `node` must not serve. This applies to the replicas of a deleted group, and to *outcasts*: members that
-/// a quorum recovery has left out.
+/// were left out when their group was recovered from a lost quorum.
 ///
 /// The lists of outcasts can be incomplete. A recovery of the directory marks its lost nodes as retired (gone for good), and
 /// removes them from these lists. A retired node therefore counts as an outcast of every recovered group, unless the record lists
@@ -29,7 +29,7 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     record_of(catalog, group, node).is_some_and(|record| {
         !is_live(record)
             || record.outcasts.contains(&me)
-            // The epoch is 0 for a group that was never recovered.
+            // The epoch rises with each quorum recovery, and is 0 for a group that was never recovered.
             || (record.epoch > 0
                 && catalog.is_retired(me)
                 && !record.nodes.contains(&me)
@@ -37,15 +37,15 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     })
 }
 
-/// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas that have this name in their logs.
+/// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas to which their own Raft logs give this name.
 ///
 /// A record overrides the name in a replica's log. If groups that were bootstrapped by hand share the name, a local one is
 /// preferred.
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {
-        // A group with an assigned id lacks a record if it is newer than the catalog, or if a recovery has lost the record. Such
-        // a group counts only if no recorded group has the name.
+        // A group with an id from the directory lacks a record if the group is newer than the catalog, or if a recovery has lost the
+        // record. Such a group counts only if no recorded group has the name.
         let may_be_unrecorded = group.0 < FIRST_GROUP_ID || recorded.is_empty();
         recorded.contains(&group.0)
             || (may_be_unrecorded && record_of(catalog, *group, node).is_none())

@@ -1,11 +1,12 @@
-//! The rules for recovering from a lost quorum, both for a tenant's group and for the directory.
+//! The rules for recovering from a lost quorum, both for a tenant's group (one that stores client data) and for the directory.
+//! The server calls them when an operator requests a recovery, and when it handles the replicas that a recovery has left out.
 //!
 //! A recovery continues without members that may only be partitioned away. The rules refuse a recovery while a majority still
 //! works, and stop the members that a recovery has left out (the outcasts). `docs/internals/cluster.md#recoveries` gives each
 //! rule with its reason.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of these records, from
-//! which the directory itself can be recovered.
+//! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of these records, its
+//! `Catalog`. The directory itself can be recovered from such a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,7 +55,7 @@ pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting
 }
 
 /// Whether an export file of this age must still be kept. An outcast saves its replica in such a file before it deletes the
-/// replica. Purging the tenant's group deletes the file early.
+/// replica. The file is deleted early if the tenant's group is purged, which means permanently deleted.
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
     age < Duration::from_millis(RETENTION_MILLIS) && !is_purged_tenant(catalog, group)
 }
@@ -96,9 +97,10 @@ pub fn check_survivor(
     }
 }
 
-/// Recovers the directory from the newest surviving copy of its records. The node that runs the recovery is the founder.
+/// Recovers the directory from the newest surviving copy of its records.
 #[derive(Debug)]
 pub struct Recovery {
+    /// The node that runs the recovery, and creates the new directory.
     founder: NodeId,
     /// The nodes that the operator has declared lost.
     lost: Vec<u32>,
@@ -112,14 +114,14 @@ pub struct Recovery {
     divergent_node: Option<u32>,
 }
 
-/// The founder's next step.
+/// The next step of the founder, which is the node that runs the recovery.
 #[derive(Debug)]
 pub enum Next {
-    /// Ask a survivor for its copy, and reserve it so that no concurrent recovery can use it.
+    /// Ask a survivor for its copy, and reserve ("claim") that node so that no concurrent recovery can use it.
     Claim(NodeRecord),
     /// Ask a supposedly lost node for its copy, to confirm that it does not respond.
     Probe(NodeRecord),
-    /// Create ("found") the new directory. Its records must be stored on these survivors first, and on the founder last.
+    /// Create the new directory with these records. They must be stored on the listed survivors first, and on the founder last.
     ///
     /// The generation of the records rises with each recovery, and the highest one wins. The opposite order could lose changes:
     /// 1. The founder stores the new generation and fails before any other node has it.
@@ -129,6 +131,7 @@ pub enum Next {
 }
 
 impl Recovery {
+    /// Starts a recovery on the node `founder`. `copy` is that node's copy of the records, and `lost` has the ids of the lost nodes.
     pub fn new(founder: NodeId, copy: Records, lost: Vec<u32>) -> Self {
         Self {
             founder,
@@ -144,6 +147,7 @@ impl Recovery {
     pub fn on_copy(&mut self, node: &NodeRecord, response: Option<Description>) {
         let response = response.unwrap_or_default();
         let own = self.newest.cluster.unwrap_or_default();
+        // A copy from another cluster's directory counts as no response.
         let copy = response.records.filter(|copy| {
             copy.cluster
                 .is_some_and(|other| other.directory_id == own.directory_id)
@@ -155,6 +159,7 @@ impl Recovery {
             self.divergent_node = Some(node.node_id);
         }
         self.has_responded.insert(node.node_id, copy.is_some());
+        // A copy's `position` is its generation and revision. The higher position is the newer one.
         if let Some(copy) =
             copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
         {

@@ -1,4 +1,5 @@
-//! Chooses the replica that serves a client's call.
+//! Chooses the replica that serves a client's call. The server's forwarding code calls it. A replica is *fit* if it can serve the
+//! call without delay.
 //!
 //! 1. The node serves the call itself if its replica is fit, and is not leaving the group (`serves_here`).
 //! 2. Otherwise, the node offers the call to the other members in the order of `rank`. Only a fit member accepts it.
@@ -59,9 +60,10 @@ pub fn is_staying_voter(record: &GroupRecord, node: NodeId) -> bool {
     record.nodes.contains(&node) && record.r#move.is_none_or(|step| step.from != node)
 }
 
-/// Whether a node serves its own client without trying another member. `record` is the group's record, if the group is live.
+/// Whether a node serves its own client without trying another member. `own` is the fitness of its replica. `record` is the group's
+/// record, unless the group has none or is deleted.
 pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
-    // The operator manages the members of a pinned group, so its record is not checked.
+    // A pinned group is one whose members the operator chooses. Its record's list of voters is not checked.
     own == Fitness::Fit
         && record.is_none_or(|record| record.is_pinned || is_staying_voter(record, node))
 }

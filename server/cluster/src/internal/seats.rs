@@ -2,7 +2,7 @@
 //!
 //! Each new disk of a seat gets a new node id, so the other nodes never mistake it for the old disk. A seat with an empty disk is
 //! *blank*. [`founding`] decides whether a blank seat may create a new cluster. [`check_healed`] checks whether the cluster has
-//! replaced the replicas on a seat's lost disk.
+//! replaced the replicas on a seat's lost disk. A starting node calls the first function, and the readiness check calls the second.
 
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
@@ -30,7 +30,8 @@ pub struct Waiting {
     pub is_candidate: bool,
 }
 
-/// The next step of a candidate, which is a seat that was asked to create the cluster. Each index refers to the list of addresses.
+/// The next step of a candidate, which is a seat that was asked to create the cluster. Each index refers to the list of addresses
+/// that the candidate has queried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
     /// Create ("found") the cluster. The index is that of the candidate's own address.
@@ -43,7 +44,7 @@ pub enum Founding {
     Unlisted,
 }
 
-/// Decides a candidate's next step from one response per address. `None` means that no blank seat has responded there.
+/// Decides the next step of the candidate `seat` from one response per address. `None` means that no blank seat has responded there.
 ///
 /// The first `listed` addresses are those of `--join`, which every candidate queries. Only a seat among them may create the
 /// cluster.
@@ -85,20 +86,23 @@ pub enum Unhealed {
 }
 
 /// Fails while a group has less redundancy because this node's seat has lost a disk. `catalog` is the node's copy of the
-/// cluster's records. Pinned groups are ignored, because the operator manages their members.
+/// cluster's records. A pinned group, whose members the operator chooses, is ignored.
 pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
+    // A revision of 0 means that the node has received no records yet.
     if catalog
         .cluster()
         .is_none_or(|cluster| cluster.revision == 0)
     {
         return Err(Unhealed::Unenrolled);
     }
+    // A seat that never had another node id has lost no disk.
     if !catalog
         .nodes()
         .any(|other| are_ids_of_one_seat(other.node_id, node))
     {
         return Ok(());
     }
+    // A retired node has left the cluster for good.
     let is_retired = |id: &u32| catalog.is_retired(*id);
     let is_repairable =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
@@ -117,7 +121,8 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             // The group has lost its quorum on other nodes, and cannot grow.
             continue;
         }
-        // A former id is removed before its successor at the same address joins. In between, the group is still a voter short.
+        // A former id is removed before its successor at the same address joins. In between, the group has fewer voters (`nodes`) than
+        // it should have (`voters`).
         if group.nodes.len() < group.voters as usize && !group.nodes.contains(&node) {
             return Err(Unhealed::MissingVoter(group.group_id));
         }

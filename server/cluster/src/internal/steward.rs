@@ -1,4 +1,5 @@
-//! The steward is each node's reconciliation loop. It makes the local replicas agree with the cluster's metadata.
+//! The decisions of the steward, which is each node's reconciliation loop. It makes the local replicas agree with the cluster's
+//! metadata. This module does no I/O: the server calls [`Task::next`] and performs the actions.
 //!
 //! The *directory* is the Raft group that stores the metadata, with one record for each group. Each node has a copy of the records,
 //! the *catalog*. While a group's replica and its record differ, the group has a [`Task`], which chooses the next [`Action`]:
@@ -12,8 +13,8 @@
 //!
 //! Invariants:
 //! - A task keeps no state that a restart could lose.
-//! - A missing record never causes the deletion of a replica with a tenant's data.
-//! - A replica is deleted without an export only if its tenant is *purged*, which means permanently deleted.
+//! - A missing record never causes the deletion of a replica with a tenant's (a client's) data.
+//! - A replica is deleted without an export only if its group is *purged*, which means permanently deleted.
 //! - A node changes a group's members only while its catalog is current. Otherwise an older record would undo a newer one.
 //!
 //! An initial member that has never had a replica is always bootstrapped, however late that is. It does not join the group as a
@@ -42,7 +43,7 @@ use crate::{
     Catalog, FIRST_GROUP_ID, address, directory_group, is_directory, members, position, same_group,
 };
 
-/// The minimum and maximum interval between two steps. The interval grows while the record stays the same.
+/// The minimum and maximum interval between two steps of a task. The interval grows while the record stays the same.
 pub const MIN_STEP_PAUSE: Duration = Duration::from_millis(10);
 pub const MAX_STEP_PAUSE: Duration = Duration::from_millis(500);
 /// The time limit of one attempt to join. A replica that is catching up continues between attempts.
@@ -90,7 +91,9 @@ pub struct Steward<'a> {
 /// The work that a group needs from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
+    /// The node is an initial member of the group, and has to create its replica.
     Bootstrap,
+    /// A replica is being moved to this node, which has to join the group.
     Join,
     /// This node leads the group, and has to change it or to report it.
     Lead,
@@ -98,7 +101,8 @@ enum Need {
     StandBy,
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
-    /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a directory that a recovery replaced.
+    /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a former directory that a recovery has
+    /// replaced.
     SetAside,
     /// The record says that a recovery has left this replica out.
     StopOutcast,
@@ -114,9 +118,11 @@ pub enum Action {
     Wait,
     /// Create the replica as an initial member.
     Bootstrap(Membership),
+    /// Create the replica as a learner of the running group.
     Join(Membership),
     /// Confirm the leadership with a read index, and pass the group's status to [`Task::lead`].
     ConfirmLeadership,
+    /// Propose this encoded command, which sets the group's fence or name.
     Propose(Bytes),
     /// Propose a membership change. If it is refused, report the update to the directory.
     Change(Box<ConfChange>, Option<GroupUpdate>),
@@ -165,6 +171,7 @@ impl Task {
         let waited = now.saturating_sub(self.since);
         let record = steward.catalog.group(self.group.0);
         Some(match (need, record) {
+            // `founders` are the group's initial members.
             (Need::Bootstrap, Some(record)) => {
                 Action::Bootstrap(steward.membership(&record.founders))
             }
@@ -187,6 +194,7 @@ impl Task {
                 .membership_for_join(record)
                 .map_or(Action::Wait, Action::Join),
             (Need::Lead, _) => Action::ConfirmLeadership,
+            // An outcast is stopped at once. A removed replica first waits to learn of its removal from its group.
             (Need::StopOutcast | Need::Retire, Some(record))
                 if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
             {
@@ -196,8 +204,8 @@ impl Task {
                 );
                 // The epoch is 0 if the group has never been recovered from a lost quorum.
                 match (need, record.epoch) {
-                    // The replica is exported, because a record does not prove that the members have its writes. Their disks may
-                    // have been rolled back.
+                    // The replica is exported, because a record does not prove that the remaining members have its writes. Their disks
+                    // may have been rolled back.
                     (Need::Retire, 0) => Action::ExportAndDiscard,
                     _ => Action::Stop,
                 }
@@ -228,6 +236,7 @@ impl Task {
         let logged = steward.replicas.logged(self.group);
         let fence = logged.fence;
         let mut report = sighting(self.group, &status.membership, logged);
+        // The epoch is a range of terms. Each quorum recovery jumps into a higher one.
         report.epoch = epoch(status.term);
         let Some(record) = steward.catalog.group(self.group.0) else {
             return Action::Report(GroupUpdate::Seen(report.into()));
@@ -237,7 +246,7 @@ impl Task {
         }
         report.revision = record.revision;
         report.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
-        // A logged fence is reported before any move continues, unless the directory has yet to learn of a quorum recovery.
+        // A logged fence is reported before any replica move continues, unless the directory has yet to learn of a quorum recovery.
         let is_urgent = report.is_fenced && !shows_unrecorded_recovery(record, &report);
         if !steward.is_catalog_current {
             Action::Wait
@@ -257,7 +266,8 @@ impl Task {
 
 /// Returns the groups whose records have changed since `last_position`, and sets `last_position` to the catalog's current position.
 ///
-/// A position is the directory's generation and revision. All groups are returned if the generation has changed.
+/// A position is the directory's generation, which rises with each recovery of the directory, and its revision. All groups are returned
+/// if the generation has changed.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
     let (last_generation, last_revision) = *last_position;
     let (generation, revision) = catalog.cluster().map(position).unwrap_or_default();
@@ -292,11 +302,13 @@ pub fn sighting(group: GroupId, membership: &Membership, logged: LoggedSettings)
     }
 }
 
+/// Whether the group is being created, has a replica move in progress, or has yet to log a fence (`pending`).
 fn is_changing(record: &GroupRecord) -> bool {
     record.state() == State::Creating || record.r#move.is_some() || record.pending.is_some()
 }
 
-/// Whether the directory needs a report of this group: a change is in progress, or the record is outdated.
+/// Whether the directory needs a report of this group: a change is in progress, or the record is outdated. A record is also outdated
+/// if it still lists the initial members (`founders`), although all members have started.
 fn needs_report(record: &GroupRecord, report: &Sighting) -> bool {
     is_changing(record)
         || (&report.nodes, &report.other_members) != (&record.nodes, &record.other_members)
@@ -361,7 +373,7 @@ impl Steward<'_> {
         )
     }
 
-    /// Whether the planner is moving one of the group's replicas to this node.
+    /// Whether the directory is moving one of the group's replicas to this node, and is not rolling that move back.
     fn is_move_target(&self, record: &GroupRecord) -> bool {
         (record.r#move).is_some_and(|step| step.to == self.node.get() && !step.is_undone)
     }
@@ -385,6 +397,7 @@ impl Steward<'_> {
             return (!must_keep).then_some(Need::SetAside);
         }
         let leads = leader == Some(self.node);
+        // Only the leader changes or reports a group, so a follower with the same work stands by.
         let leader_need = if leads { Need::Lead } else { Need::StandBy };
         let Some(record) = record else {
             // A group with an id below `FIRST_GROUP_ID` was bootstrapped by an operator. Its leader reports it to get a record.
@@ -413,7 +426,7 @@ impl Steward<'_> {
             Some(Need::Join)
         } else if !is_member && !leads && !record.is_pinned {
             let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
-            // `configuration` is the log index of a membership.
+            // `configuration` is the log index of a membership. The record has a newer membership, which lacks this node.
             let has_missed_removal = report.configuration < record.configuration;
             (!reaches_leader && has_missed_removal).then_some(Need::Retire)
         } else {
@@ -423,6 +436,7 @@ impl Steward<'_> {
         }
     }
 
+    /// Returns the work for a recorded group of which this node has no replica. `founders` are the group's initial members.
     fn need_without_replica(&self, record: &GroupRecord) -> Option<Need> {
         let me = self.node.get();
         let is_voter = record.nodes.contains(&me);
@@ -451,8 +465,8 @@ impl Steward<'_> {
         }
     }
 
-    /// Returns the command that brings the name and seal in a group's log up to date with its record, if one is needed. A group
-    /// that loses a name ends the streams that were opened under it.
+    /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, and
+    /// whether the group is sealed. A group that loses a name ends the client streams that were opened under that name.
     ///
     /// A fence needs no current catalog, because the group refuses an outdated fence. While some node runs an older release,
     /// the command may carry only the name.
@@ -481,6 +495,7 @@ impl Steward<'_> {
         address(&self.catalog.node(node.get())?.raft_address)
     }
 
+    /// Returns a membership in which these nodes are the voters, with their addresses from the catalog.
     fn membership(&self, voters: &[u32]) -> Membership {
         let member = |node| {
             let (role, address) = (MemberRole::Voter, self.address_of(node)?);

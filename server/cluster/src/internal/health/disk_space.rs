@@ -1,4 +1,4 @@
-//! Decides whether a group's quorum has disk space for new data.
+//! Decides whether a group's quorum has disk space for new data. The node's periodic health evaluation (`Health::step`) calls it.
 //!
 //! A node is *full* when its disk has only the *reserve* left, which is the space that is kept for deletions. A full node sends
 //! its peers a *notice*, so that each member can refuse puts locally. Otherwise: 1. the leader has more free space than a follower
@@ -92,7 +92,7 @@ pub(super) struct FullDisks {
     sent: BTreeMap<NodeId, (Duration, Notice)>,
     /// The peers to which a notice is in flight.
     sending: BTreeSet<NodeId>,
-    /// The local groups whose quorum needs a full voter, while this node is full. They may use its reserve.
+    /// The local groups whose quorum needs a full voter. They may use this node's reserve. The set is empty while this node has space.
     needing: Arc<BTreeSet<GroupId>>,
     /// The groups whose entries this node rejects, to save space.
     declined: Arc<BTreeSet<GroupId>>,
@@ -101,6 +101,7 @@ pub(super) struct FullDisks {
 }
 
 impl FullDisks {
+    /// Merges one part of a peer's notice.
     pub fn on_notice(&mut self, now: Duration, from: NodeId, part: &PeerRequest) {
         let (received_at, notice) = self.received.entry(from).or_default();
         *received_at = now;
@@ -167,6 +168,7 @@ impl FullDisks {
     ) {
         let full = &verdicts.full_nodes;
         let needs_full_voter = |led: &&LedGroup| {
+            // The voters that can take part in a commit are "live".
             let mut live: BTreeSet<_> = working_followers(led, progress).collect();
             live.insert(context.settings.node);
             // A full voter counts as live, although it makes no progress while it declines the group.
@@ -232,7 +234,8 @@ impl FullDisks {
         user_groups.partition(needs_reserve)
     }
 
-    /// Sends the notice after each change, and repeats it while space is lacking. A slow peer does not delay the others.
+    /// Sends the notice to each connected peer after each change, and repeats it while space is lacking. Each peer has at most one
+    /// notice in flight, so a slow peer does not delay the others.
     fn notify(&mut self, context: StepContext, actions: &mut Vec<Action>) {
         self.sent
             .retain(|_, (since, _)| context.now < *since + NOTICE_LIFETIME);
@@ -266,13 +269,14 @@ fn working_followers(led: &LedGroup, progress: &Progress) -> impl Iterator<Item 
         .filter(|node| !progress.stands_still(led.group, *node))
 }
 
-/// Whether the `live` voters can commit, but not without the `full` ones. A group that has no quorum at all yields `false`,
-/// because its clients get a different error.
+/// Whether the `live` (working) voters can commit, but not without those whose disks are `full`. A group that has no quorum at all
+/// yields `false`, because its clients get a different error.
 pub(super) fn quorum_needs_full_voter(
     members: &Configuration,
     live: &BTreeSet<NodeId>,
     full: &BTreeSet<NodeId>,
 ) -> bool {
+    // A commit needs a quorum, and a member that can be the leader. A witness votes but stores no data, so it cannot lead.
     let can_commit = |nodes: &BTreeSet<NodeId>| {
         is_quorum(members, |node| nodes.contains(&node))
             && nodes.iter().any(|&node| members.may_lead(node))

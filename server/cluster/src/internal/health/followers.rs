@@ -1,4 +1,4 @@
-//! Detects local followers that have fallen behind their leaders.
+//! Detects local followers that have fallen behind their leaders. The node's periodic health evaluation (`Health::step`) calls it.
 //!
 //! A follower whose client calls keep failing is tested: it requests a read index, and must apply the log up to that index. While
 //! the test fails, the node forwards the group's calls to other members. Without the test:
@@ -55,6 +55,7 @@ impl Followers {
                     .is_some_and(|leader| leader != context.settings.node)
         };
         self.behind.retain(is_serving_follower);
+        // A replica is tested while its last test has failed, or while its client calls keep failing.
         let mut suspects = self.behind.clone();
         suspects.extend(
             context

@@ -55,12 +55,15 @@ pub enum Topic {
     NoLeader,
     /// The replica knows no leader, while the other members may still have one.
     CutOff,
+    /// The replica has a leader, but takes long to apply the committed entries.
     CatchingUp,
+    /// Client calls of the group keep failing on this node.
     FailingCalls,
     /// The group refuses puts, because its quorum needs a voter whose disk is full.
     RefusedPuts,
     /// This node rejects the group's entries, to save disk space for the groups whose quorum needs this node.
     Declined,
+    /// This node leads the group, and one of its voters makes no progress.
     StalledVoters,
 }
 
@@ -128,7 +131,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Returns the changes to log. `last` has the verdicts of the previous step.
+    /// Returns the changes to log. `Health::step` calls this after all other rules. `last` has the verdicts of the previous step.
     pub fn step(
         &mut self,
         context: StepContext,
@@ -182,6 +185,8 @@ impl Journal {
         }
     }
 
+    /// Adds a change for each topic whose groups differ from the logged ones. A topic that has or just had groups is compared only
+    /// once per `SUMMARY_PERIOD`.
     fn compare_groups(&mut self, now: Duration, verdicts: &Verdicts, changes: &mut Vec<Change>) {
         for topic in Topic::ALL {
             let (logged, next_comparison_at) = self.topics.entry(topic).or_default();
@@ -232,7 +237,8 @@ impl fmt::Display for Change {
                 write!(f, "the condition of this node changed to {name}: {effect}")
             }
             Self::Readiness(None) => f.write_str("this node passes its readiness check"),
-            // Each new group passes through this state, so the line omits the remedies that `/readyz` shows.
+            // A replica is admitted once its leader has confirmed it as a member. Each new group waits for that, so the line omits the
+            // remedies that `/readyz` shows.
             Self::Readiness(Some(Unready::NotAdmitted(group))) => {
                 write!(
                     f,

@@ -1,4 +1,5 @@
 //! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
+//! The node's periodic health evaluation (`Health::step`) calls it. A disk is *stuck* if it hangs or returns errors.
 //!
 //! A period with such a disk is an *outage*. Repeated outages show that transfers do not help, so each one doubles a delay. The
 //! delay postpones both the request to lead again and the next transfer from a full disk. Without the delay:
@@ -57,9 +58,10 @@ pub struct Leadership {
 #[derive(Debug, Default)]
 struct Outage {
     since: Duration,
-    /// The peers that all earlier searches have considered. Only a new peer triggers a search before `next_search`, so a peer whose
-    /// health flaps does so only once.
+    /// The peers that any earlier search has considered. Only a peer outside this set triggers a search before `next_search`, so a peer
+    /// whose health flaps triggers only one.
     known_targets: BTreeSet<NodeId>,
+    /// The time of the next search for a group whose leadership can be transferred.
     next_search: Duration,
     attempts: Backoff,
     has_transferred: bool,
@@ -112,6 +114,7 @@ impl Leadership {
         self.leads_again_at.get_or_insert(now);
     }
 
+    /// Ends the current outage, if there is one. Returns `LeadAgain` once the delay after an outage has passed.
     fn step_while_healthy(&mut self, now: Duration) -> Option<Shift> {
         if let Some(outage) = self.outage.take() {
             self.leads_again_at = Some(now + self.delay());

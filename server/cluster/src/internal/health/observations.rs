@@ -48,7 +48,7 @@ pub trait Lookups {
     fn led(&self) -> Vec<GroupId>;
     fn replica(&self, group: GroupId) -> Replica;
     fn members(&self, group: GroupId) -> Option<Configuration>;
-    /// Returns some other nodes from the directory's records, to which this node would forward calls.
+    /// Returns a sample of the other nodes that the directory lists. This node would forward client calls to them.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
     /// Fails if this node replaces one that lost its disk, and the cluster has not yet repaired that loss.
     ///
@@ -59,7 +59,8 @@ pub trait Lookups {
 /// The result of an action that an earlier step requested, or a notice from a peer.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A peer has responded to a health check or a probe. The health is `None` for a probe, and for a peer of an older release.
+    /// A peer has responded to a health check, or to a probe (a minimal request that tests the network path). The health is `None` for
+    /// a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
@@ -93,6 +94,7 @@ pub enum FreeSpace {
     Deletions,
     /// Like `Deletions`, but half of the space that is reserved for deletions is used.
     FewDeletions,
+    /// No writes.
     Nothing,
 }
 
@@ -110,6 +112,7 @@ pub enum Pace {
 /// The overall state of a node's disk, which decides what writes the node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
+    /// The node accepts all writes.
     Well,
     /// The node refuses the puts of its own clients.
     NearlyFull,
@@ -117,6 +120,7 @@ pub enum Condition {
     Full,
     /// A write hangs, or the disk returns errors.
     Stuck,
+    /// The node serves nothing until it restarts.
     Failed,
 }
 
@@ -166,6 +170,7 @@ impl From<Condition> for NodeCondition {
 /// Whether a node is registered (enrolled) in a directory, and whether it is in contact with the directory's leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Enrolment {
+    /// The node runs without a directory, or is not registered yet.
     None,
     /// The node is enrolled, but has no recent response from the directory's leader.
     Unconfirmed,
@@ -179,7 +184,7 @@ pub struct Unsettled {
     pub leaderless: BTreeSet<GroupId>,
     /// The replicas that know a leader, and are still replaying their logs.
     pub led_replays: Vec<GroupId>,
-    /// The replicas that have their data but must not serve, each with the reason.
+    /// The replicas that have their data but must not serve, each with the reason, such as a diverged log or a rolled-back disk.
     pub withdrawn: BTreeMap<GroupId, Withdrawal>,
     /// The replicas that are not admitted yet. A replica is *admitted* once its group's leader has confirmed it as a member.
     pub unadmitted: BTreeMap<GroupId, Admission>,
@@ -200,10 +205,12 @@ impl Unsettled {
     }
 }
 
-/// Whether the watchers of the node's events were told that a replica is ready, although it is not admitted yet.
+/// Whether the node has sent the event `member_ready` for a replica that no leader has admitted (confirmed as a member) yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
+    /// The event was not sent.
     Withheld,
+    /// The event was sent.
     Announced,
 }
 
@@ -218,7 +225,9 @@ pub struct Replica {
 /// The phase of a replica between its creation and normal service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
+    /// The node has no replica of the group, or has stopped it.
     Absent,
+    /// The replica votes, but stores no data.
     Witness,
     /// The replica has no usable state machine.
     NoState,
@@ -255,6 +264,7 @@ impl From<&GroupStatus> for LedGroup {
             node: follower.node,
             matched: follower.matched,
             is_reached: follower.is_reached,
+            // A follower also needs a snapshot if the leader has compacted the next entry that the follower lacks.
             needs_snapshot: matches!(follower.state, ProgressState::Snapshot(_))
                 || follower.matched.0 + 1 < status.first.0,
         });

@@ -1,4 +1,5 @@
-//! Sends health checks to peers, and draws conclusions from their outcomes.
+//! Decides which peers get a health check, and concludes from the outcomes which peers are healthy and whether this node is isolated.
+//! The node's periodic health evaluation (`Health::step`) calls it.
 //!
 //! A *health check* and its response are padded, so each needs several packets. After a failed check, the node sends a minimal
 //! request, the *probe*. The network path to a peer is *lossy* if the probes succeed but the health checks keep failing.
@@ -19,7 +20,7 @@ use super::{Action, StepContext};
 
 /// The interval between two requests to a peer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(800);
-/// The transport accepts requests of up to 4 KiB.
+/// The padding of a health check. The transport accepts requests of up to 4 KiB.
 const REQUEST_PADDING_BYTES: usize = 4000;
 /// The padding makes a response larger than a jumbo frame.
 const RESPONSE_PADDING_BYTES: usize = 9500;
@@ -66,6 +67,7 @@ pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
 #[derive(Debug, Default)]
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
+/// The state of the checks of one peer.
 #[derive(Debug, Default)]
 struct Peer {
     /// The kind of the request in flight, or of the next request if none is in flight.
@@ -88,14 +90,17 @@ struct Failure {
     failed_probes: u32,
 }
 
+/// A peer's response to a health check.
 #[derive(Debug)]
 struct Response {
+    /// The time at which this node sent the check.
     sent_at: Duration,
     /// `None` if the peer runs an older release.
     health: Option<PeerHealth>,
 }
 
 impl Response {
+    /// Whether the peer knows the leader of any group, or runs an older release that does not report this.
     fn may_know_leader(&self) -> bool {
         self.health
             .as_ref()
@@ -122,6 +127,7 @@ impl Peers {
         }
     }
 
+    /// Records a failed request. The next request to that peer is a probe.
     pub fn on_no_response(&mut self, node: NodeId) {
         let (peer, _) = self.finish_request(node);
         match (&mut peer.failure, peer.check) {
@@ -173,12 +179,14 @@ impl Peers {
         actions: &mut Vec<Action>,
     ) {
         let mut wanted = suspects & &context.observed.connected;
+        // A path may be lossy if a health check has failed, and the peer does not count as down yet.
         wanted.extend(self.select_peers(|peer| {
             peer.failure
                 .is_some_and(|it| it.failed_probes < MAX_FAILED_PROBES)
         }));
         if !self.lossy().is_empty() {
-            // One working path to a peer with a leader shows that this node is not isolated.
+            // One working path to a peer that knows a leader shows that this node is not isolated. All peers are checked until such a
+            // path is found.
             let Some((working, _)) = self.responses().find(|(_, it)| it.may_know_leader()) else {
                 return self.check_all(context, actions);
             };
@@ -228,7 +236,7 @@ impl Peers {
         })
     }
 
-    /// Whether this node is isolated: it and the peers that respond are a minority, and none of those peers knows a leader.
+    /// Whether this node is isolated: it and the peers that respond are no majority, and none of those peers knows a leader.
     pub fn is_alone(&self) -> bool {
         2 * self.responses().count() < self.0.len()
             && !self

@@ -1,15 +1,16 @@
-//! Detects stalled voters in the groups that this node leads. The node reads their replication progress in periodic "visits".
+//! Detects stalled voters in the groups that this node leads. The node's periodic health evaluation (`Health::step`) calls it.
+//! A *visit* is one reading of the replication progress of those groups.
 //!
 //! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if it
-//! stands still for `STALL_TIME`. The planner replaces a voter that stays stalled, so these harmless cases are exempt:
+//! stands still for `STALL_TIME`. The cluster moves a voter that stays stalled to another node, so these harmless cases are exempt:
 //! - The voter's node has no connection. That fault is reported separately.
 //! - The disk of either node is full or slow.
 //! - The voter waits for a snapshot, which may be queued behind many others.
 //! - The voter's node is catching up in other groups.
 //!
-//! These exemptions do not apply if the network path to the voter drops large packets.
+//! These exemptions do not apply if the network path to the voter is *lossy*, which means that it drops large packets.
 //!
-//! A quorum has each committed entry, so a leader with a bad link can report only a minority as stalled.
+//! A leader with a bad link can report only a minority of the voters as stalled, because a quorum has each committed entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,12 +23,13 @@ use super::{Action, LedGroup, StepContext, Verdicts};
 /// The interval between two visits to the groups with a lagging member.
 const VISIT_PERIOD: Duration = Duration::from_secs(5);
 /// The interval between two visits to all groups that this node leads. Such visits happen only while some node lacks disk space.
-const FULL_VISIT_PERIOD: Duration = Duration::from_millis(400);
+const FULL_DISK_VISIT_PERIOD: Duration = Duration::from_millis(400);
 /// How long a voter stands still before it is stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
-/// A voter also stands still if it has lacked an uncommitted entry for this long. Otherwise: 1. one follower hangs; 2. the other
-/// has a full disk and rejects the group's entries, because the quorum seems not to need it; 3. nothing commits, so neither
-/// follower ever lacks a committed entry.
+/// A voter also stands still if it has lacked an uncommitted entry for this long. Without this rule:
+/// 1. One follower hangs.
+/// 2. The other has a full disk and rejects the group's entries, because the quorum seems not to need it.
+/// 3. Nothing commits, so neither follower ever lacks a committed entry, and the hang is never detected.
 const UNCOMMITTED_GRACE_TIME: Duration = Duration::from_secs(3);
 
 /// Selects which of the groups that this node leads are visited.
@@ -47,6 +49,7 @@ pub(super) struct Progress {
     suspects: BTreeSet<NodeId>,
     /// The last time at which each node was seen to reduce a backlog of entries from an earlier visit.
     catching_up: BTreeMap<NodeId, Duration>,
+    /// The time of the last visit.
     visited_at: Duration,
     /// Whether a visit was requested, and its result has not arrived yet.
     is_visiting: bool,
@@ -83,7 +86,8 @@ impl Progress {
                         lag.since = previous.since;
                         self.suspects.insert(node);
                     }
-                    // A busy group always lags by its newest entries. Progress on only those does not count as catching up.
+                    // The voter has advanced, or lags no more. A busy group always lags by its newest entries, so this counts as catching
+                    // up only if the voter still lacks entries that were committed at the previous visit, or if it stood still before.
                     lag => {
                         let is_behind = lag.is_some_and(|lag| lag.matched < previous.commit);
                         if is_behind || previous.since < self.visited_at {
@@ -97,10 +101,12 @@ impl Progress {
         self.is_visiting = false;
     }
 
+    /// Returns the nodes with a voter whose match index has not changed between the last two visits, although it lacks entries.
     pub fn suspects(&self) -> &BTreeSet<NodeId> {
         &self.suspects
     }
 
+    /// Whether the group's voter on `node` lacks entries, and has stopped acknowledging them.
     pub fn stands_still(&self, group: GroupId, node: NodeId) -> bool {
         let lag = self.lagging.get(&node).and_then(|lags| lags.get(&group));
         lag.is_some_and(|lag| {
@@ -113,7 +119,7 @@ impl Progress {
         })
     }
 
-    /// Adds the stalled voters to the verdicts, and requests the next visit when its time has come.
+    /// Adds the stalled voters to `verdicts`, the results of the health evaluation, and requests the next visit when it is due.
     pub fn step(
         &mut self,
         context: StepContext,
@@ -136,7 +142,7 @@ impl Progress {
             .logged_at
             .is_some_and(|at| self.visited_at < at + VISIT_PERIOD);
         let (scope, period) = if !verdicts.full_nodes.is_empty() {
-            (Scope::All, FULL_VISIT_PERIOD)
+            (Scope::All, FULL_DISK_VISIT_PERIOD)
         } else if has_new_entries || !self.lagging.is_empty() {
             (Scope::Lagging, VISIT_PERIOD)
         } else {
@@ -148,6 +154,7 @@ impl Progress {
         }
     }
 
+    /// Returns the groups in which the voter on `node` is stalled, apart from the exemptions that the module comment lists.
     fn stalled_groups_of(
         &self,
         node: NodeId,
@@ -174,6 +181,7 @@ impl Progress {
     }
 }
 
+/// Returns the voters that lack entries of their leader's log, by node and group.
 fn lagging_voters(now: Duration, groups: &[LedGroup]) -> BTreeMap<NodeId, BTreeMap<GroupId, Lag>> {
     let mut lags = BTreeMap::<_, BTreeMap<_, _>>::new();
     for led in groups {

@@ -1,7 +1,8 @@
 //! Decides whether a node is ready: it can serve clients, has caught up since its start, and has recovered from any lost disk.
+//! The node's periodic health evaluation (`Health::step`) calls it, and `/readyz` shows the result.
 //!
-//! A rolling update or a drain stops the next node as soon as this one is ready. If this one is still behind, its groups
-//! then take no writes until it has caught up. Time alone therefore never makes a node ready.
+//! A rolling update or a drain stops the next node as soon as this node is ready. If this node were still behind, its groups would
+//! take no writes until it had caught up. Time alone therefore never makes a node ready.
 //!
 //! A machine can have a fixed number, its *seat*. A new disk in that seat gets a new node id. After a disk is lost, its groups lack
 //! a voter until they have replaced the former id. The seat is then *healed*, and only then is the node ready.
@@ -40,6 +41,7 @@ pub enum Unready {
     Withdrawn(Withdrawal, GroupId, usize),
     /// Peers have a divergent history of the directory's records.
     ConflictingRecords,
+    /// The node is starting, or a replica has not caught up since the start.
     CatchingUp,
     /// No leader of this group has admitted the local replica.
     NotAdmitted(GroupId),
@@ -48,6 +50,7 @@ pub enum Unready {
 /// The state that the readiness check keeps between its steps.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
+    /// The time at which the node had started all its services.
     started_at: Option<Duration>,
     /// The replicas that existed at startup, and have not caught up yet.
     behind: Vec<GroupId>,
@@ -91,11 +94,13 @@ impl Readiness {
             })
     }
 
+    /// Whether the node is still starting, or has started less than `STARTUP_GRACE_TIME` ago.
     fn is_starting(&self, now: Duration) -> bool {
         self.started_at
             .is_none_or(|at| now < at + STARTUP_GRACE_TIME)
     }
 
+    /// Fails until the seat is healed.
     fn check_seat(&mut self, context: StepContext) -> Result<(), Unhealed> {
         if !self.is_healed {
             context.observed.lookups.check_seat()?;
@@ -108,8 +113,8 @@ impl Readiness {
 
     /// Updates the list of replicas that have not caught up since startup.
     ///
-    /// The wait is abandoned if they cannot catch up. Otherwise one group without a quorum, or disks that are all full, would
-    /// keep all nodes from serving their other clients.
+    /// The node stops waiting for replicas that cannot catch up, once its grace time has passed and it can serve other groups.
+    /// Otherwise one group without a quorum, or disks that are all full, would keep all nodes from serving their other clients.
     fn track_startup(&mut self, context: StepContext, verdicts: &Verdicts) {
         let lookups = context.observed.lookups;
         if self.started_at.is_none() && context.observed.has_started {
@@ -153,7 +158,8 @@ impl Readiness {
             let is_overdue = self.unadmitted.age(context.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
             // "Withheld" means that the replica has not sent the event `member_ready` yet.
             let is_withheld = **admission == Admission::Withheld;
-            // If no leader has admitted any replica of this node, every waiting replica blocks readiness.
+            // If no leader has admitted any replica of this node, every waiting replica blocks readiness. Otherwise only a withheld
+            // replica blocks it, either during startup or after a long wait.
             !unsettled.has_admitted
                 || (is_withheld && (self.is_starting(context.now) || is_overdue))
         });
@@ -161,7 +167,7 @@ impl Readiness {
     }
 
     /// Returns the action that sends `member_ready` for the replicas that have waited too long for a leader. An external controller
-    /// may wait for that event from one initial member before it starts the next, so no leader could be elected without it.
+    /// may wait for that event from one initial member before it starts the next. Without the event, no leader could then be elected.
     fn announce_leaderless(&self, context: StepContext) -> Option<Action> {
         let leaderless: Vec<_> = self
             .unadmitted
@@ -198,9 +204,10 @@ fn can_serve(context: StepContext, verdicts: &Verdicts) -> bool {
         || context.observed.lookups.groups().into_iter().any(serves)
 }
 
-/// Returns the most serious reason for which replicas are withdrawn from service, if any are.
+/// Returns the most serious reason for which replicas are withdrawn (have their data, but must not serve), if any are.
 fn worst_withdrawal(context: StepContext) -> Option<Unready> {
     let withdrawn = &context.observed.unsettled.withdrawn;
+    // The variants of `Withdrawal` are ordered with the most serious first.
     let (group, worst) = withdrawn
         .iter()
         .min_by_key(|(_, withdrawal)| **withdrawal)?;

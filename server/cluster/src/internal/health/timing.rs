@@ -1,4 +1,6 @@
-//! Timers for the health rules: how long a state has lasted, and when an action may be repeated.
+//! Timers for the rules of the node's health evaluation: how long a state has lasted, and when an action may be repeated.
+//!
+//! The timers read no clock. The caller passes each point in time as a `Duration` of its monotonic clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +33,7 @@ impl<K: Copy + Ord> FirstSeenTimes<K> {
         all.filter(move |(_, since)| now > *since + age)
     }
 
+    /// Returns how long a key has been observed, or zero for an unknown key.
     pub fn age(&self, now: Duration, key: K) -> Duration {
         self.0
             .get(&key)
@@ -46,6 +49,7 @@ pub(super) struct Backoff {
 }
 
 impl Backoff {
+    /// Whether the pause after the last attempt has passed.
     pub fn is_due(&self, now: Duration) -> bool {
         now >= self.next_attempt_at
     }

@@ -1,7 +1,7 @@
 //! The results ("verdicts") of a node's periodic health check, and their effect on the calls and streams of one replica.
 //!
-//! A request combines the last verdicts with the current state of its [`Replica`]. A replica that loses its state machine or gains
-//! a leader therefore does not wait for the next check.
+//! `Health::step` produces the verdicts. The handler of a client request combines the last verdicts with the current state of the
+//! local [`Replica`]. The loss of a state machine or the election of a leader therefore takes effect before the next check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,8 @@ pub struct Verdicts {
     pub is_evicting: bool,
     /// This node, and the connected peers that are not in `lossy_peers`.
     pub reached: BTreeSet<NodeId>,
-    /// The peers whose disks are healthy. The set is complete only while this node has a health problem itself.
+    /// The peers whose disks are healthy. The set is complete only while this node has a health problem itself, because only then does
+    /// it check all peers.
     pub healthy_peers: BTreeSet<NodeId>,
     /// The peers that receive this node's small messages, but not its large ones.
     pub lossy_peers: BTreeSet<NodeId>,
@@ -59,11 +60,14 @@ pub struct Verdicts {
 /// Why a replica does not serve as it should.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The replica is missing, deleted, halted or a witness, or its node has failed.
+    /// The replica has no usable state machine. It is missing, deleted, halted at an entry that it cannot apply, or a witness (a voter
+    /// without data), or its node has failed.
     NoState,
+    /// The replica has the alarm CORRUPT.
     Corrupt,
     /// The disk hangs or returns errors.
     Stuck,
+    /// The disk is too full for the leader's entries of this group.
     DiskFull,
     /// The disk accepts the leader's entries, but the node refuses new data from its own clients.
     NearlyFull,
@@ -71,6 +75,7 @@ pub enum Obstacle {
     Replaying,
     /// The replica had caught up, and has fallen behind again.
     Behind,
+    /// The replica has had no leader for longer than an election takes.
     Leaderless,
     /// The replica gets nothing from a leader, and its group may go on without it.
     CutOff,
@@ -79,6 +84,7 @@ pub enum Obstacle {
 /// The verdict on a replica's open streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
+    /// The streams stay open.
     Stay,
     /// The streams end at once, because another member can serve them better.
     Evict,
@@ -161,7 +167,8 @@ impl Verdicts {
         self.reached.contains(&voter) && !stalled.is_some_and(|groups| groups.contains(&group))
     }
 
-    /// Whether each quorum of a group's working voters includes one with a full disk. `replica` returns the members and the leader.
+    /// Whether each quorum of a group's working voters includes a voter with a full disk. `replica` returns the group's members and its
+    /// leader, and is called only if some disk is full.
     pub fn needs_full_voter(
         &self,
         group: GroupId,
@@ -177,6 +184,7 @@ impl Verdicts {
 
     /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
+        // The obstacle that follows from the replica's Raft state. Corruption and the disk's condition usually override it below.
         let replica_obstacle = match (replica.standing, replica.leader) {
             (Standing::Absent | Standing::Witness | Standing::NoState, _) => {
                 return Some(Obstacle::NoState);
@@ -208,7 +216,7 @@ impl Verdicts {
         }
     }
 
-    /// Returns how well the local replica can serve a call, for routing.
+    /// Returns how well the local replica can serve a call, which decides whether the node forwards the call to another member.
     pub fn fitness(
         &self,
         group: GroupId,
@@ -219,8 +227,8 @@ impl Verdicts {
             return Fitness::Fit;
         };
         let leads = replica.leader == Some(self.node);
-        // A nearly full leader keeps the call if every quorum needs a full disk, and then refuses a put itself. The other members
-        // learn of the shortage a moment later, or never if they run an older release.
+        // A nearly full leader serves the call itself if every quorum includes a full disk, so that it can refuse a put. Another member
+        // might accept that put, because it learns of the shortage a moment later, or never if it runs an older release.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current
