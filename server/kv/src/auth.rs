@@ -84,7 +84,7 @@ struct User {
 }
 
 impl User {
-    /// Recomputes the user's key ranges from its roles, and updates `total`, the granted bytes of all users.
+    /// Recomputes the user's key ranges from its roles, and updates `total`, the sum of `granted_bytes` over all users.
     fn refresh(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
         let roles = self.account.roles.iter().filter_map(|role| roles.get(role));
         let granted = roles.flat_map(|role| &role.key_permission);
@@ -101,6 +101,7 @@ impl User {
         *total += self.granted_bytes;
     }
 
+    /// Whether the user has the root role.
     fn is_root(&self) -> bool {
         self.account.roles.iter().any(|role| role == ROOT)
     }
@@ -171,6 +172,7 @@ impl Auth {
         self.check_range(caller, |user| user.writes.contains(key, range_end))
     }
 
+    /// Checks that the caller was identified at the current auth revision, and that it has the root role or passes `is_granted`.
     fn check_range(
         &self,
         caller: &Caller,
@@ -226,6 +228,7 @@ impl Auth {
             self.check_root(caller)?;
         }
         let found = self.roles.get(role).ok_or(AuthRefusal::RoleNotFound)?;
+        // The root role may read and write all keys. A `range_end` of one zero byte means no upper bound.
         if role == ROOT {
             return Ok(vec![Permission {
                 perm_type: Type::Readwrite as i32,
@@ -239,7 +242,7 @@ impl Auth {
 
 /// Loading and storing.
 impl Auth {
-    /// Adds a stored row while the group is loaded. The caller runs [`Self::refresh`] after the last row.
+    /// Adds or replaces a row in memory. While a group is loaded from its store, the caller runs [`Self::refresh`] after the last row.
     pub(crate) fn load(&mut self, row: AuthRow) {
         match row {
             AuthRow::Rules { revision, key } => {
@@ -310,7 +313,7 @@ impl Auth {
         self.bytes
     }
 
-    /// Takes the rows that have changed since the last call.
+    /// Takes the rows that have changed since the last call, for writing to the store. `None` marks a deleted row.
     pub(crate) fn take_rows(&mut self) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
         std::mem::take(&mut self.new_rows)
     }

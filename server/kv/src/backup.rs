@@ -21,7 +21,9 @@
 //! - `save` writes such a file from a group, and `restore` reads one.
 //! - [`legacy`] reads the backups of multiraft's first release.
 //! - `state` writes the new group's snapshot for both readers.
-//! - `slice` writes the streams of the continuous backup, and `join` merges them for a restore.
+//! - `slice` writes the streams of the continuous backup: full copies of a group, and its later changes. `join` merges them for a
+//!   restore.
+//! - `salvage` writes a backup from a damaged store.
 
 use std::io::{self, Read, Seek};
 
@@ -46,7 +48,7 @@ pub use state::{BEGINNING, Imported, Restored};
 #[doc(hidden)]
 pub use {restore::import_bumped, state::Bump};
 
-/// The first bytes of the file that `multiraft etcd` keeps in the place of etcd's database.
+/// The first bytes of the file that `multiraft etcd`, the drop-in replacement for etcd, keeps in the place of etcd's database.
 #[doc(hidden)]
 pub const PLACEHOLDER: &str =
     "this file is a placeholder of multiraft, and no backup: take one with `etcdctl snapshot save`";
@@ -67,7 +69,7 @@ const REVISION_BYTES: usize = 17;
 /// The suffix of a bucket key that marks a deletion.
 const DELETED: u8 = b't';
 
-/// `leasepb.Lease`
+/// A row of the bucket `lease`: etcd's protobuf message `leasepb.Lease`.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Lease {
     #[prost(int64, tag = "1")]

@@ -1,4 +1,5 @@
 //! The file format of bbolt, etcd's storage engine. This module reads existing files, and writes new ones sequentially.
+//! The module `backup` uses it for etcd's snapshot files. A *bucket* is a named B+ tree of keys and values.
 //!
 //! ```text
 //! file     meta, meta, free list, page …         pages have one size; longer content continues in overflow pages

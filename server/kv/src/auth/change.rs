@@ -1,4 +1,7 @@
-//! Changes of users and roles, which only root may request. Each change is fully validated before it modifies anything.
+//! Applies the changes of users and roles, which only root may request. A group's state machine calls it for each such log entry.
+//!
+//! Each change is fully validated before it modifies anything. The *auth revision* counts the changes, and the *token key* signs the
+//! tokens that clients get at login. The store keeps each user and each role as one *row*.
 
 use multiraft_proto::authpb::{self, Role};
 use multiraft_proto::etcdserverpb::{
@@ -118,6 +121,7 @@ impl Auth {
         self.new_rows.insert(row.key(), Some(row.encode()));
     }
 
+    /// Enables authentication, with `key` as the token key. As in etcd, the user `root` must exist and have the root role.
     fn enable(&mut self, key: &[u8]) -> Result<(), Refusal> {
         if self.is_enabled() {
             return Ok(());

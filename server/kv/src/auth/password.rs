@@ -1,5 +1,6 @@
-//! Hashes passwords with bcrypt, as etcd does. Hashing and verifying take tens of milliseconds, so they never run on the thread
-//! that applies log entries.
+//! Hashes and verifies passwords with bcrypt, as etcd does, for logins and for requests that set a password.
+//!
+//! Hashing and verifying take tens of milliseconds, so they never run on the thread that applies log entries.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -62,7 +63,7 @@ fn cost_of(hash: &[u8]) -> Option<u32> {
 }
 
 impl Auth {
-    /// Returns the hash of a user's password, and the current auth revision.
+    /// Returns the hash of a user's password, and the current auth revision, which counts the changes of users and roles.
     pub(crate) fn password_of(&self, name: &str) -> Result<(Bytes, u64), AuthRefusal> {
         if !self.is_enabled() {
             return Err(AuthRefusal::NotEnabled);

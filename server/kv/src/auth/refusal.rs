@@ -64,7 +64,7 @@ pub enum AuthRefusal {
     /// The change would remove root's access while authentication is enabled, or a permission's key range is empty.
     #[error("etcdserver: invalid auth management")]
     InvalidManagement,
-    /// The rules have changed since the caller was identified.
+    /// The users or roles have changed since the request's sender was identified.
     #[error("etcdserver: revision of auth store is old")]
     OldRevision,
 }

@@ -1,4 +1,6 @@
-//! The permissions that each kind of request needs, as in etcd (`server/etcdserver/apply/apply_auth.go`).
+//! Checks the permissions that each kind of request needs, as in etcd (`server/etcdserver/apply/apply_auth.go`).
+//!
+//! A group's state machine checks a write when it applies the log entry, and a read before it serves that read.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +32,8 @@ pub enum Need {
     Leases,
 }
 
-/// Checks one caller's requests against a group's auth rules and leases.
+/// Checks the requests of one caller (an identified user) against a group's users and roles. A request that involves a lease needs
+/// permissions on that lease's keys.
 pub(crate) struct Guard<'a> {
     pub auth: &'a Auth,
     pub leases: &'a Leases,
@@ -143,6 +146,7 @@ impl Guard<'_> {
         keys.try_for_each(|key| self.auth.check_write(self.caller, key, &[]))
     }
 
+    /// Checks that the caller may read all keys of these leases.
     fn check_lease_reads<'a>(
         &self,
         mut leases: impl Iterator<Item = &'a Lease>,

@@ -61,7 +61,7 @@ impl AuthRow {
         }
     }
 
-    /// Decodes a row. Returns `None` if it is of another kind, or damaged.
+    /// Decodes a row whose key is `kind` followed by `name`. Returns `None` if the row is damaged, or is not one of the three kinds above.
     pub fn decode(kind: u8, name: &[u8], value: &[u8]) -> Option<Self> {
         let matches_row_name = |found: &[u8]| found == name && std::str::from_utf8(name).is_ok();
         match kind {

@@ -4,6 +4,7 @@
 //! token = user . auth revision . expiry . HMAC-SHA-256 of the preceding text
 //! ```
 //! The user and the HMAC are in URL-safe base64, and the numbers are decimal.
+//! The *auth revision* counts the changes of the group's users and roles. A token carries its value at the login.
 //!
 //! The signing key is created when authentication is enabled, and is part of the group's state. A token is therefore valid on
 //! every node and after a restart. It becomes invalid when it expires, when its user gets a new password or is deleted, and when
@@ -21,11 +22,11 @@ use super::{Auth, AuthRefusal, Caller};
 use crate::clock;
 
 /// The default lifetime of a token, measured from the login. This differs from etcd, where a token expires five minutes after its
-/// last use. A busy client of etcd never needs a new token, but here every client needs one each day.
+/// last use. A busy client of etcd therefore never needs a new token, while here every client needs one each day.
 pub const TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The placeholder key of a group whose members have each restored the same backup. It validates no token, and stays until a log
-/// entry sets a real key. A key derived from the backup would let any reader of that file sign tokens.
+/// entry sets a real key. The members need equal keys, but a key derived from the backup would let any reader of that file sign tokens.
 #[doc(hidden)]
 pub const BLANK_TOKEN_KEY: [u8; 32] = [0; 32];
 
@@ -113,8 +114,8 @@ impl Auth {
         self.caller_at(credentials, None)
     }
 
-    /// Works like [`Self::caller`], but checks a token's expiry against `time`, if one is given. A stream passes its start time, so
-    /// that it can outlive its token.
+    /// Works like [`Self::caller`], but checks a token's expiry against `time`, if one is given. A client stream, such as a watch, passes
+    /// its start time, so that it can outlive its token.
     pub(crate) fn caller_at(
         &self,
         credentials: &Credentials,

@@ -1,4 +1,5 @@
-//! Converts a group's users, roles and authentication switch to and from the bbolt buckets of an etcd snapshot.
+//! Converts a group's users, roles and authentication switch to and from the bbolt buckets (tables) of an etcd snapshot. The modules
+//! `save` and `restore` call it.
 //!
 //! ```text
 //! bucket     key           value
@@ -33,6 +34,7 @@ pub(super) fn save(
     settings: &BTreeMap<Vec<u8>, Vec<u8>>,
     file: &mut Buckets<'_>,
 ) -> io::Result<()> {
+    // `state` has the auth revision, and whether authentication is enabled.
     let (mut state, mut users, mut roles) = (None, Vec::new(), Vec::new());
     for (key, value) in settings {
         let Some(Setting::Auth(row)) = Setting::decode(key, value) else {
@@ -81,7 +83,7 @@ pub(super) fn restore<F: Read + Seek>(
                 _ => {} // other keys have no counterpart in a group
             }
         }
-        // A group whose auth rules never changed has no row for them.
+        // The row `Rules` holds the auth revision, which starts at 1, and the token key. A group has that row only after a change.
         if is_enabled || revision > 1 {
             let key = is_enabled.then_some(TokenKey(token_key));
             rows.push(AuthRow::Rules { revision, key });

@@ -1,6 +1,7 @@
 //! Rebuilds a group's state at one revision, the restore point, from the streams of the continuous backup.
 //!
-//! The streams are a base, which is a full copy, and the slices that follow it, which hold later changes (see `slice`).
+//! The streams are a *base*, which is a full copy, and the *slices* that follow it, which hold later changes (see `slice`). Merging
+//! them is called a *join*. The backup's restore and verification code calls this module.
 //!
 //! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
 //!
@@ -71,11 +72,14 @@ pub struct Join {
     point: i64,
     /// The group's state at the end of the last stream.
     state: Option<GroupState>,
+    /// The index of all changes that were read so far.
     keys: Keys,
+    /// The settings that apply at the restore point, according to the streams so far.
     settings: Rows,
+    /// The effect of the last stream on users and roles.
     users: Users,
-    /// The compacted revision of the last stream with a digest, and the sum of hashes that this compaction must remove. The index
-    /// here is never compacted, so its sum exceeded the digest by exactly that amount.
+    /// For the last stream with a digest: its compacted revision, and the amount by which the sum of hashes in `keys` exceeded its
+    /// digest. The group has compacted its changes and `keys` has not, so compacting `keys` at that revision must remove this amount.
     digest_check: Option<(i64, Sum)>,
     scratch: Option<BufWriter<File>>,
     /// The changes in the scratch file, in revision order.
@@ -103,7 +107,7 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
 
 /// Returns the settings for a point within a slice: the leases that exist at its start or at its end, and the users at its start.
 ///
-/// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a tenant runs `auth enable`; 2. it
+/// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a client runs `auth enable`; 2. it
 /// puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
 fn settings_within_slice(earlier: Rows, later: Rows) -> Rows {
     let (chosen, mut rows) = if has_auth(&later) && !has_auth(&earlier) {
@@ -153,10 +157,11 @@ impl Join {
             }
             // A revision's `main` part numbers the write request. One request can have several changes.
             let revision = revision_of(row.key).expect("the reader has checked it");
-            // The slices of a deposed leader overlap those of the next leader.
+            // A change is skipped if an earlier stream had it, because the slices of a deposed leader overlap those of the next leader.
             if Some(revision.main) <= previous_end {
                 continue;
             }
+            // A slice must continue the earlier streams without a gap. A base has no previous end, and may have gaps from compaction.
             if let Some(newest) = &mut newest {
                 if revision.main - 1 > *newest {
                     return Err(invalid(format!("revision {} is absent", *newest + 1)));
@@ -232,8 +237,8 @@ impl Join {
         Ok(())
     }
 
-    /// Checks that the streams reach the point, and match the last digest. Streams that were added after that digest do not affect
-    /// the check: their changes are too new for its compaction to drop.
+    /// Checks that the streams reach the restore point, and match the last digest. Streams that were added after that digest do not
+    /// affect the check, because their changes are newer than the digest's compacted revision.
     pub fn check(&self) -> io::Result<()> {
         if self.state.is_none_or(|state| state.revision < self.point) {
             return Err(invalid(format!("revision {} is absent", self.point)));
@@ -258,6 +263,7 @@ impl Join {
 
     /// Returns the state at the restore point. The join must have a scratch file, and must have passed [`Self::check`].
     pub fn finish(mut self) -> io::Result<Joined> {
+        // Each key that exists at the restore point keeps the change that holds its value there.
         let live = self
             .keys
             .range(Span::From(b""))

@@ -1,4 +1,4 @@
-//! The backup format of the first release. It is read and never written.
+//! Reads the backup format of multiraft's first release, for the import of such a file into a new group. The format is never written.
 //!
 //! ```text
 //! file = "MRBACKUP" | header | data … | end      each part is its length, u32 little endian, then a protobuf message
@@ -39,7 +39,7 @@ enum Part {
     Header(Header),
     #[prost(bytes, tag = "2")]
     Data(Vec<u8>),
-    /// The name of an additional snapshot file. The key-value machine never wrote one.
+    /// The name of an additional snapshot file. The key-value state machine never wrote such a file.
     #[prost(string, tag = "3")]
     File(String),
     #[prost(message, tag = "4")]
@@ -73,7 +73,7 @@ pub fn is_header(bytes: &[u8]) -> bool {
 }
 
 /// Reads a backup, and writes the initial state of a new group to `out`. `bump` is added to the revision, as in
-/// [`import`](super::import).
+/// [`import`](super::import). Returns the details of the new group, and the file's verified checksum.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if the file is damaged, or the I/O error of `file` or `out`.
@@ -116,9 +116,12 @@ pub fn import_bumped(
 /// The data parts of a file as one stream. The stream ends only after the checksum was verified.
 struct Data<R> {
     file: R,
+    /// The unread rest of the current data part.
     part: Cursor<Vec<u8>>,
+    /// The length of all data parts so far.
     bytes: u64,
     hasher: Sha256,
+    /// The end part, once it was read and verified.
     checksum: Option<Checksum>,
 }
 

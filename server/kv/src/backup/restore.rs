@@ -1,4 +1,5 @@
-//! Converts a database file into a group's initial state. The file comes from etcd 3.4 or newer, or from a group's backup.
+//! Converts a database file into a group's initial state, for a restore or an import. The file comes from etcd 3.4 or newer, or from
+//! a group's backup.
 //!
 //! The whole file is validated before the state is used. If it records an unfinished compaction, the new group completes it.
 //!
@@ -58,7 +59,7 @@ pub fn import<F: Read + Seek>(
     import_bumped(file, token_key, Bump { amount, least }, out)
 }
 
-/// Works like [`import`], with a lower bound for the revision that is raised.
+/// Works like [`import`], but `bump` also has a lower bound for the revision to which its amount is added.
 #[doc(hidden)]
 pub fn import_bumped<F: Read + Seek>(
     (file, bytes): (F, u64),
@@ -87,8 +88,8 @@ fn bucket<'a, F: Read + Seek>(file: &'a mut Database<F>, name: &str) -> io::Resu
     bucket.ok_or_else(|| invalid("it is a database, but not of etcd: a bucket is missing"))
 }
 
-/// Reads the source's applied index and revisions. The current revision is that of the newest change or of the last compaction,
-/// whichever is higher.
+/// Reads the applied index, the current revision and the compacted revision of the database. The current revision is that of the
+/// newest change or of the last compaction, whichever is higher.
 fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position> {
     let (mut compacted, mut index) = (0, 0);
     let mut meta = bucket(file, BUCKET_META)?;
@@ -133,7 +134,7 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
 /// Reads the changes of keys in revision order.
 struct Changes<'a, F> {
     rows: Rows<'a, F>,
-    /// The revision of each key's latest change, to which its next change points.
+    /// The revision of each key's latest change so far. The store's row for a change records the revision of the key's previous change.
     newest: HashMap<Bytes, Revision>,
     /// The revision of the last row that was read, for checking the order.
     previous_revision: Revision,
@@ -157,6 +158,7 @@ impl<F: Read + Seek> Changes<'_, F> {
                 continue;
             }
             let kv = KeyValue::decode(value).map_err(|_| invalid("a change does not decode"))?;
+            // A deletion keeps only its key and revision. A put must have a version, and a creation revision no later than its own.
             let kv = if is_deletion {
                 KeyValue {
                     key: kv.key,

@@ -1,7 +1,8 @@
-//! The last resort for a group whose replicas are all damaged: a backup without the unreadable values.
+//! Writes a backup of a damaged store that omits the unreadable values. An operator runs it from the command line on a stopped node,
+//! as the last resort for a group whose replicas are all damaged.
 //!
-//! The store keeps a long value in a row of its own. The rest of that change, with its key and checksum, is in a *head* row. The
-//! key of a damaged value can therefore still be read.
+//! Each put or deletion of a key is a *change*. The store keeps a long value in a row of its own. The rest of that change, with its
+//! key and checksum, is in a *head* row. The key of a damaged value can therefore still be read.
 
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;

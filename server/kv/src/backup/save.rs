@@ -1,4 +1,4 @@
-//! Writes a group's state as an etcd database.
+//! Writes a group's state as an etcd database, for `etcdctl snapshot save`, a salvage, or a restore from the continuous backup.
 //!
 //! The state has two tables. `revisions` has a row for each change of a key. `settings` has the rows for everything else: leases,
 //! users, roles, the name, alarms and options. The etcd database is a bbolt file, whose tables are called buckets.
@@ -26,7 +26,8 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads the whole state to compute the file's length, which may take minutes. Fails early once `is_wanted` returns false.
+    /// Reads the whole state to compute the file's length, which may take minutes. Fails early once `is_wanted` returns false, which
+    /// means that the caller has cancelled the backup.
     pub(crate) fn new(view: GroupView, is_wanted: &dyn Fn() -> bool) -> io::Result<Self> {
         let layout = bolt::measure(&mut CancellableSink(is_wanted), |buckets| {
             fill(&view, buckets)
@@ -68,10 +69,11 @@ impl Write for CancellableSink<'_> {
 
 /// A state that can be written as an etcd database.
 pub(super) trait Source {
-    /// Returns the applied position and the rows of `settings`.
+    /// Returns the last applied entry with the revisions, and the rows of `settings`.
     fn summary(&self) -> (GroupState, &Rows);
 
-    /// Passes each row of `revisions` to `take`. Every call must yield the same rows.
+    /// Passes the key and the value of each row of `revisions` to `take`. Every call must yield the same rows, because the file is
+    /// measured in one pass and written in another.
     fn each_row(&self, take: impl FnMut(&[u8], &[u8]) -> io::Result<()>) -> io::Result<()>;
 }
 
@@ -107,7 +109,7 @@ pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()>
     Ok(())
 }
 
-/// Writes all changes.
+/// Writes all changes of keys into the bucket `key`.
 ///
 /// `etcdutl` takes the current revision from the last row. An import with `--bump-revision` raises the revision without a change.
 /// Such a revision gets an empty row, like the one that `etcdutl` writes itself.
@@ -138,6 +140,7 @@ fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Re
     if let Some(kv) = rows::encoded_put(row) {
         return rows.put(&key, kv);
     }
+    // The row is a deletion. etcd marks it with a suffix of the bucket key, and stores only the deleted key as the value.
     let deletion = rows::decode_change(&Bytes::copy_from_slice(row));
     let (_, deletion) = deletion.expect("it was looked at");
     key.push(DELETED);
@@ -148,8 +151,8 @@ fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Re
     rows.put(&key, &key_only.encode_to_vec())
 }
 
-/// Writes the `meta` bucket. The compaction is recorded as scheduled, not as finished: obsolete rows may still be in the file,
-/// and the restoring side then deletes them.
+/// Writes the `meta` bucket. The compaction is recorded as scheduled and not as finished, because the file may still have rows that
+/// the compaction has made obsolete. The server that restores the file then deletes them.
 fn put_meta(state: GroupState, rows: &mut Tree<'_, '_>) -> io::Result<()> {
     let Index(index) = state.applied;
     rows.put(META_INDEX, &index.to_be_bytes())?;

@@ -2,7 +2,8 @@
 //!
 //! The backup starts with a *base*, a full copy of all changes that the group retains. It continues with *slices*, each of which
 //! has the revisions after a given one. Both kinds of stream also have all of the group's settings (leases, users, roles, the name,
-//! alarms and options). Both are written from a [`Cut`], so the group can keep applying entries meanwhile.
+//! alarms and options). Both are written from a [`Cut`], a point-in-time view of the group, so the group can keep applying entries
+//! meanwhile.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -37,7 +38,7 @@ pub enum Streams {
 
 /// A point-in-time view of a group between two entries, from which the streams are written. Later compactions do not affect it.
 pub struct Cut {
-    /// The group's version.
+    /// The group's revision and the checksum of its settings, at the time of the cut.
     pub version: Version,
     /// A checksum of the group's changes: the sum of their hashes. It is `None` while a compaction is still removing changes.
     pub digest: Option<u64>,
@@ -52,7 +53,7 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Takes a cut of a group. The caller holds the group's lock.
+    /// Takes a cut of a group. The slice will have the revisions above `after`, if that is given. The caller holds the group's lock.
     pub(crate) fn new(
         group: &Group,
         store: &Store,
@@ -74,6 +75,7 @@ impl Cut {
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
         Ok(Self {
             version: Version::of(group),
+            // A sweep is the background pass that removes the changes that a compaction has made obsolete.
             digest: (!group.has_unfinished_sweep()).then(|| group.keys.sum().0),
             state: group.state,
             settings: group.settings.rows().clone(),

@@ -1,4 +1,5 @@
-//! Writes the initial state of an imported group as a snapshot. The readers of both backup formats use this module.
+//! Writes the initial state of an imported group as a Raft snapshot. The readers of both backup formats use this module: `restore`
+//! for etcd's format, and `legacy` for that of multiraft's first release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -54,7 +55,7 @@ pub struct Bump {
     pub least: i64,
 }
 
-/// The applied index and the revisions of a backup's source.
+/// The applied index, the current revision and the compacted revision of the server or group from which a backup was taken.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Position {
     pub index: Index,
@@ -62,7 +63,7 @@ pub(super) struct Position {
     pub compacted: i64,
 }
 
-/// Checks changes and writes them, in revision order.
+/// Validates the changes of keys (puts and deletions), and writes them into the snapshot. They must arrive in revision order.
 pub(super) struct StateWriter<'a> {
     writer: Writer<'a>,
     /// The state before the bump, against which the changes are validated.
@@ -109,6 +110,7 @@ impl<'a> StateWriter<'a> {
         let Some((_, kv)) = decode_change(row).filter(|_| is_valid) else {
             return Err(invalid("a change of a key is damaged"));
         };
+        // A later change of a key replaces an oversized value, so the key then leaves the set again.
         if is_oversized(&kv) {
             // The key is copied, because a `Bytes` slice would keep the whole row in memory.
             let key = Bytes::copy_from_slice(&kv.key);

@@ -1,4 +1,5 @@
 //! Reads an untrusted file of bbolt, the B+tree database that etcd uses. Every length, page id and tree depth is validated.
+//! The restore of an etcd snapshot calls this module.
 //!
 //! An intact file yields each row exactly once. A damaged file yields an error: reading always terminates, and holds only a few
 //! pages in memory.
@@ -42,6 +43,7 @@ struct Meta {
 impl Meta {
     fn decode(page: &[u8]) -> Option<Self> {
         let content = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
+        // The checksum covers all earlier fields. The offsets below follow the layout in the parent module's comment.
         let sum = u64_at(content, META_BYTES - 8)?;
         let is_valid = u32_at(content, 0)? == MAGIC
             && u32_at(content, 4)? == VERSION
@@ -129,6 +131,7 @@ impl<F: Read + Seek> Database<F> {
             Some(KIND_LEAF) => MAX_LEAF_BYTES,
             _ => MAX_BRANCH_BYTES,
         };
+        // The page must carry its own id, end within the file, and respect the size limit of its kind.
         if u64_at(&bytes, 0) != Some(id)
             || pages > self.pages - id
             || pages * self.page_bytes > max_bytes
@@ -188,6 +191,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
         Ok(None)
     }
 
+    /// Advances to the next leaf element in key order, and checks that order. Returns `None` at the end.
     fn next_element(&mut self) -> io::Result<Option<Leaf<'_>>> {
         loop {
             let Some((page, next)) = self.path.last_mut() else {
@@ -220,6 +224,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
         self.push(page)
     }
 
+    /// Makes a page the current one. Fails if the tree is too deep, or has more pages than the file.
     fn push(&mut self, page: Page) -> io::Result<()> {
         let pages = (page.bytes.len() as u64).div_ceil(self.file.page_bytes);
         let pages_left = self.pages_left.checked_sub(pages);
@@ -236,6 +241,7 @@ impl<'a, F: Read + Seek> Rows<'a, F> {
 struct Page {
     bytes: Vec<u8>,
     is_branch: bool,
+    /// The number of elements.
     count: usize,
 }
 

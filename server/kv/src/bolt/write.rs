@@ -1,7 +1,9 @@
 //! Writes a new file of bbolt (etcd's B+ tree database) sequentially, so that it can be streamed while it is produced.
 //!
-//! The meta pages at the start refer to the last page, so writing takes two passes over the buckets: [`measure`] counts the
-//! pages, and [`write`] writes them. Each pass holds one page for each level of a tree in memory.
+//! The backup code uses it to write etcd snapshots. A file holds *buckets*, which are named trees of rows.
+//!
+//! The file begins with two *meta pages*, which point to the root page. The root is written last, so writing takes two passes over the
+//! buckets: [`measure`] counts the pages, and [`write`] writes them. Each pass holds one page for each level of a tree in memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -54,6 +56,7 @@ pub(crate) fn write(
     for transaction in 0..2 {
         out.write_all(&meta_page(layout, transaction))?;
     }
+    // The third page is the list of free pages, which is empty.
     let mut free = page_header(FIRST_PAGE - 1, KIND_FREE, 0, 0).to_vec();
     free.resize(PAGE_BYTES, 0);
     out.write_all(&free)?;
@@ -121,6 +124,7 @@ impl<'a> Buckets<'a> {
         Ok(())
     }
 
+    /// Writes the root bucket, which lists all other buckets, and returns the file's layout.
     fn finish(mut self) -> io::Result<Layout> {
         let roots = mem::take(&mut self.roots);
         let mut tree = Tree::new(&mut self);
@@ -184,7 +188,7 @@ impl<'b, 'a> Tree<'b, 'a> {
         Ok(())
     }
 
-    /// Writes a full page, and adds it to its parent. Repeats this for each ancestor that becomes full.
+    /// Writes a finished page of `level` (0 for a leaf), and adds it to its parent. Repeats this for each ancestor that becomes full.
     fn write_full_page(&mut self, mut level: usize, full: &Page) -> io::Result<()> {
         let mut id = self.file.put(full)?;
         let mut key = full.first_key().to_vec();
@@ -267,8 +271,8 @@ impl Page {
         &self.data[..first.map_or(0, |first| first.key_bytes)]
     }
 
-    /// Splits a branch that no longer fits into one page, and returns the first part. The last [`MIN_CHILDREN`] children stay, so
-    /// that the last page of the level has that minimum too.
+    /// Splits a branch that no longer fits into one page, and returns the first part. Returns `None` if the branch still fits, or has too
+    /// few children to split. The last [`MIN_CHILDREN`] children stay, so that the last page of the level has that minimum too.
     fn take_full(&mut self) -> Option<Self> {
         let split_at = self.elements.len().checked_sub(MIN_CHILDREN)?;
         if self.bytes() <= PAGE_BYTES || split_at < MIN_CHILDREN {
