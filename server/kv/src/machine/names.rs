@@ -1,6 +1,6 @@
 //! Looks up groups by name, including groups that were not used since the node started. Also applies renames and fences.
 //!
-//! A name is part of the group's replicated state. This module keeps a copy of all names for routing.
+//! A name is part of the group's replicated state. This module keeps a copy of all names, by which the node routes client requests.
 //!
 //! A *fence* is a log entry after which a group rejects requests for its former name. It stops a node with stale routes from
 //! writing to a group that was renamed or deleted (see `fence.rs`).
@@ -29,7 +29,7 @@ struct NameIndex {
     fences: BTreeMap<GroupId, Fence>,
     /// The groups that have each name.
     groups: BTreeMap<String, BTreeSet<GroupId>>,
-    /// The last names of groups whose state was removed from this node, temporarily or permanently.
+    /// The last names of groups whose state was discarded on this node, either to install a snapshot or to remove the group.
     removed: BTreeMap<String, GroupId>,
 }
 
@@ -42,6 +42,7 @@ impl Names {
         let index = &mut *self.0.write();
         index.take(group);
         index.fences.extend(fence.map(|fence| (group, fence)));
+        // The group has state again, and the name is in use, so neither counts as removed any more.
         index
             .removed
             .retain(|old, removed| old != name && *removed != group);
@@ -102,7 +103,7 @@ impl KvMachine {
         self.inner.names.0.read().names.get(&group).cloned()
     }
 
-    /// Runs `read` on a group's fence and name. They may lag behind the engine while the group [is loading](Self::is_loading).
+    /// Runs `read` on a group's fence and name. Both may lag behind the Raft log while the group [is loading](Self::is_loading).
     #[doc(hidden)]
     pub fn with_fence<T>(&self, group: GroupId, read: impl FnOnce(Option<Fence>, &str) -> T) -> T {
         let index = self.inner.names.0.read();
@@ -117,7 +118,7 @@ impl KvMachine {
 }
 
 impl Writer<'_> {
-    /// Applies a rename. It is refused if the group has a fence, or if its name is not the one that the request replaces.
+    /// Applies a rename. It is refused if the group has a fence, or if the current name differs from the request's `replaces` field.
     pub(super) fn rename(&mut self, request: GroupName) -> Result<Response, Refusal> {
         let GroupName { name, replaces } = request;
         if name == self.group.name {
@@ -152,8 +153,9 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Whether the group's fence rejects a request. Internal maintenance, such as the expiry of a lease, is never rejected: the
-    /// leader would otherwise propose it again for ever.
+    /// Whether the group's fence rejects a request. `payload` is the encoded request, with the group name that the client addressed.
+    ///
+    /// Internal maintenance, such as the expiry of a lease, is never rejected: the leader would otherwise propose it again for ever.
     pub(super) fn is_rejected_by_fence(&self, request: &Request, payload: &[u8]) -> bool {
         let is_maintenance = matches!(
             request,

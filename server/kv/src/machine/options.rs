@@ -3,6 +3,8 @@
 //! - The group's dedicated client port, if it has one.
 //! - The alarms that clients have raised. As in etcd, NOSPACE blocks requests that add data, and CORRUPT blocks deletions and
 //!   compactions too. The CORRUPT alarms that members raise themselves are in `corruption.rs`.
+//!
+//! The options also hold the group's *fence*, which makes it reject requests for a former name. `names.rs` applies fences.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -23,7 +25,7 @@ use crate::txn::Writer;
 /// The maximum number of client alarms in a group.
 const MAX_ALARMS: usize = 64;
 
-/// A copy of the ports of all groups, for the listeners.
+/// A copy of the dedicated ports of all groups. The node watches it to open and close its client listeners.
 #[derive(Debug, Default)]
 pub(super) struct Ports(watch::Sender<BTreeMap<GroupId, u16>>);
 
@@ -53,7 +55,7 @@ impl KvMachine {
             .read_without_index(group, |group| group.options.alarms.clone())
     }
 
-    /// Returns the groups in which a client's alarm blocks puts. Never waits.
+    /// Returns the ids of the groups in which a client's alarm blocks puts. Never waits.
     #[doc(hidden)]
     pub fn alarmed_groups(&self) -> Vec<u32> {
         let slots = self.inner.slots.read();
@@ -81,7 +83,7 @@ impl Writer<'_> {
         Ok(response)
     }
 
-    /// Updates the row of the options, and requests an immediate write to the store. Default options have no row.
+    /// Encodes the options as a row of the on-disk store, and requests an immediate write of that row. Default options have no row.
     pub(super) fn store_options(&mut self) {
         let options = &self.group.options;
         let is_default = *options == GroupOptions::default();
@@ -91,7 +93,8 @@ impl Writer<'_> {
         self.group.unstored.mark_urgent();
     }
 
-    /// Raises or disarms a client's alarm. Returns the alarm if it is raised afterwards, or was just disarmed.
+    /// Raises or disarms a client's alarm. Returns the alarm for the response, or `None` if the request neither raises an alarm nor
+    /// disarms an active one.
     fn change_client_alarm(
         &mut self,
         request: AlarmRequest,
@@ -124,7 +127,7 @@ impl Writer<'_> {
         if alarms.is_empty() {
             return Ok(());
         }
-        let has = |kind: AlarmType| alarms.iter().any(|alarm| alarm.alarm == kind as i32);
+        let has_alarm = |kind: AlarmType| alarms.iter().any(|alarm| alarm.alarm == kind as i32);
         let adds_data = match request {
             Request::Put(_) | Request::LeaseGrant(_) => true,
             Request::Txn(txn) => has_puts(txn),
@@ -134,9 +137,9 @@ impl Writer<'_> {
             | Request::LeaseRevoke(_) => false,
             _ => return Ok(()), // no alarm blocks the other requests
         };
-        if has(AlarmType::Corrupt) {
+        if has_alarm(AlarmType::Corrupt) {
             Err(Refusal::Corrupt)
-        } else if adds_data && has(AlarmType::Nospace) {
+        } else if adds_data && has_alarm(AlarmType::Nospace) {
             Err(Refusal::NoSpace)
         } else {
             Ok(())

@@ -53,9 +53,9 @@ impl ReadConsistency {
 
 impl KvMachine {
     /// Executes a read-only transaction (see [`ReadConsistency::of`]) after checking the sender's permissions. The group must have
-    /// applied the entry `needed`.
+    /// applied the log entry at index `needed`.
     ///
-    /// Returns `None` if the group was compacted or replaced during the read; the transaction must then go through the log.
+    /// Returns `None` if a compaction or a snapshot has removed the revision that is read; the transaction must then go through the log.
     /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. See
     /// [`Self::range_while`].
     pub(crate) fn read_only_txn(
@@ -105,7 +105,7 @@ impl KvMachine {
 
 /// The reason why a transaction was aborted.
 enum Abort {
-    /// The group was compacted beyond the revision that is read, or replaced.
+    /// The group was compacted beyond the revision that is read, or a snapshot has replaced its state.
     Outdated,
     Failed(KvError),
 }
@@ -124,6 +124,7 @@ struct Reader<'a> {
     header: ResponseHeader,
     /// The [`Group::instance_id`] at the start of the read. A different value means that the group's state was replaced.
     instance_id: u64,
+    /// The bytes by which the response may still grow.
     budget: ResponseBudget,
 }
 
@@ -169,7 +170,7 @@ impl Reader<'_> {
             ..RangeRequest::default()
         };
         let (search, view) = self.find(&request)?;
-        // The store keeps each value in the change that wrote it, under that change's revision.
+        // The store keeps each put as a *change*, which has the value and is looked up by its revision.
         let fetch = |revision| view.required_change(revision);
         Ok(search
             .found_keys
@@ -202,7 +203,7 @@ impl Reader<'_> {
         Ok(response)
     }
 
-    /// Finds the keys of a range in the index, and returns them with a view of the store that has their values.
+    /// Finds the keys of a range in the index. Also returns a point-in-time view of the store, from which their values can be fetched.
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Abort> {
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {

@@ -1,7 +1,9 @@
-//! Reads of a group: key ranges, sizes, and views of its whole state for snapshots and backups.
+//! Serves the reads of a group: key ranges and sizes for clients, and point-in-time views of its whole state for snapshots and backups.
 //!
 //! A range read first finds its keys in the group's *index*, an in-memory map from keys to revisions that is loaded on demand. It
-//! then fetches the values that are not in memory from the on-disk store.
+//! then fetches the values that are not in memory from the on-disk store, which keeps each put or deletion as a *change*.
+//!
+//! A *slot* holds one group's in-memory state behind a lock, and copies of a few facts that can be read without that lock.
 //!
 //! A method whose name ends in `_now` never blocks. The parameter `needed` is the Raft log index that the group must have applied.
 
@@ -57,7 +59,7 @@ impl Search {
         })
     }
 
-    /// Checks the applied index and the caller's permission, and starts a search at the newest revision.
+    /// Checks the applied index and the caller's permission, and starts a search that may see the group's newest revision.
     fn begin(
         group: &Group,
         needed: Index,
@@ -84,8 +86,8 @@ impl Search {
 impl KvMachine {
     /// Reads a range from a consistent state of a group, between two entries.
     ///
-    /// The header has the newest revision, and its ids are zero. A group without state reads as empty, so the caller must know
-    /// whether the group is on this node. A group that waits for a snapshot fails with [`KvError::BeingRestored`].
+    /// The header has the newest revision, and its cluster and member ids are zero. A group without state reads as empty, so the caller
+    /// must know whether the group is on this node. A group that waits for a snapshot fails with [`KvError::BeingRestored`].
     pub fn range(&self, group: GroupId, request: &RangeRequest) -> Result<RangeResponse, KvError> {
         self.range_after(group, Index::ZERO, &Credentials::None, request)
     }
@@ -153,6 +155,7 @@ impl KvMachine {
         let mut fetched = Vec::new();
         let fetch = |revision| {
             let change = view.required_change(revision)?;
+            // One change beyond the limit is kept, so that `cache_values` can tell that the read was too large to cache.
             if fetched.len() <= MAX_CACHED_VALUES {
                 fetched.push(Arc::clone(&change));
             }
@@ -222,8 +225,10 @@ impl KvMachine {
         }
     }
 
-    /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. A client
-    /// that waits for a lock checks the holder's key with it. Never waits: returns `None` while the group is being changed.
+    /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never waits:
+    /// returns `None` while the group is being changed.
+    ///
+    /// The node calls this to check the key of a distributed lock's holder, while another client waits for that lock.
     pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
@@ -238,7 +243,7 @@ impl KvMachine {
     }
 
     /// Caches the values that a small read has fetched from the store. Large reads are not cached, so that a scan does not evict
-    /// frequently read keys. `instance_id` identifies the group's memory at the time of the read.
+    /// frequently read keys. Nothing is cached if the group's `instance_id` has changed, because a snapshot has then replaced its state.
     fn cache_values(&self, id: GroupId, instance_id: u64, fetched: &[Arc<Change>]) {
         if fetched.is_empty() || fetched.len() > MAX_CACHED_VALUES {
             return;
@@ -261,8 +266,8 @@ impl KvMachine {
         }
     }
 
-    /// Takes a view of a group's current state, which any thread can write later. Until it is dropped, the view pins the memory of
-    /// the changes that are not yet stored, and the disk space of any data that this group deletes.
+    /// Takes a view of a group's current state, which any thread can later write out as a snapshot. Until it is dropped, the view pins
+    /// the memory of the changes that are not yet stored, and the disk space of any data that this group deletes.
     pub fn snapshot_group(&self, group: GroupId) -> Result<impl SnapshotView + use<>, KvError> {
         let store = &self.inner.store;
         let view = |group: &Group| Ok(GroupView::new(store.view(group.id)?, group));
@@ -290,8 +295,10 @@ impl KvMachine {
         })
     }
 
-    /// Takes a [`Cut`], a point-in-time view for the continuous backup. `streams` selects what can be written from it: only the
-    /// revisions after `after` (a slice), or a full copy too. An idle group stays unloaded.
+    /// Takes a [`Cut`], a point-in-time view for the continuous backup. The group's index is not loaded for this.
+    ///
+    /// `streams` selects what the backup can write from the cut: only a *slice*, which has the revisions after `after`, or both that
+    /// slice and a full copy.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
@@ -302,8 +309,8 @@ impl KvMachine {
 
     /// Works like [`Self::cut`] for a slice, but always includes the digest (a checksum of the group's changes).
     ///
-    /// A plain cut has no digest while a compaction is still removing obsolete changes. This method then loads the index of keys,
-    /// and computes the digest that the group will have after the compaction.
+    /// The result of `cut` has no digest while a compaction is still removing obsolete changes. This method then loads the index of
+    /// keys, and computes the digest that the group will have after the compaction.
     #[doc(hidden)]
     pub fn cut_with_digest(&self, id: GroupId, after: Option<i64>) -> Result<Cut, KvError> {
         let cut = self.cut(id, after, Streams::Slice)?;
@@ -370,7 +377,8 @@ impl Inner {
     /// Finds the keys of a range in the index, and releases the group's lock between steps. Also returns a view of the store,
     /// from which the caller fetches the values that are not in memory.
     ///
-    /// `begin` is called again if the group is compacted or replaced meanwhile. `on_step` may cancel the search.
+    /// `begin` starts the search, and is called again if a compaction or a snapshot invalidates it. `on_step` is called between two
+    /// steps, and cancels the search by returning an error.
     pub(super) fn search<E: From<KvError>>(
         &self,
         id: GroupId,
@@ -378,6 +386,7 @@ impl Inner {
         mut on_step: impl FnMut(&FoundKeys) -> Result<(), E>,
         begin: impl Fn(&Group) -> Result<Search, E>,
     ) -> Result<(Search, View), E> {
+        // The pin keeps the index in memory between the steps.
         let _pin = self.pin(id);
         let mut paused_search = None;
         loop {

@@ -1,10 +1,10 @@
-//! Operations on a whole group: installing a snapshot, and removing the group.
+//! Replaces a group's state by a snapshot (a *restore*), or removes the group from this node. The Raft engine calls both operations.
 //!
-//! Both first discard the group's memory. From then on reads and entries are refused, and no checkpoint (a write of the group's
-//! changes to the store) happens. A restore then creates an empty tree, and writes the snapshot into it as one batch. A crash
-//! leaves the old state, the empty tree or the new state.
+//! Both first discard the group's in-memory state. From then on reads and entries are refused, and no checkpoint (a write of the
+//! group's changes to the on-disk store) happens. A restore then creates an empty LSM tree for the group's rows, and writes the
+//! snapshot into it as one batch. A crash leaves the old state, the empty tree or the new state.
 //!
-//! A *slot* holds one group's in-memory state and its locks. A *tree* is the LSM tree that stores the group's rows.
+//! A *slot* holds one group's in-memory state and its locks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl KvMachine {
         inner.discard(group);
         inner.store.remove(group)?;
         inner.slots.write().remove(&group);
-        // Port 0 removes the group's own client port.
+        // Port 0 means that the group no longer has a dedicated client port.
         inner.ports.update(group, 0);
         Ok(())
     }
@@ -66,7 +66,7 @@ impl KvMachine {
             }
             Ok(batch.put_summary(summary)?)
         });
-        // Unlike `Discarded`, this state allows the group to be loaded.
+        // `Absent` allows the group to be loaded from the store, which `Discarded` has prevented until now.
         *slot.memory.write() = Memory::Absent;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
@@ -75,8 +75,7 @@ impl KvMachine {
         slot.newest_revision.send_replace(state.revision);
         // Other groups are unloaded until this group's index of keys fits in memory.
         inner.evict_indexes(summary.changes);
-        // Loading verifies the stored rows against the snapshot's checksum. Loading here also keeps the next entry from waiting for
-        // it later.
+        // Loading verifies the stored rows against the checksums in the summary. It also saves the next entry from waiting for the index.
         let loaded = inner.store.space.retry_transient(|| self.load(group));
         loaded.map_err(local_error)
     }
@@ -95,7 +94,7 @@ impl From<StoreError> for Failure {
 }
 
 impl Inner {
-    /// Discards a group's memory, after waiting for any checkpoint in progress.
+    /// Discards a group's in-memory state, after waiting for any checkpoint in progress. Returns the group's slot.
     fn discard(&self, group: GroupId) -> Arc<Slot> {
         let slot = self.find_or_create_slot(group);
         let discarded = {

@@ -1,8 +1,10 @@
 //! A cache of scans of a group's stored history, which lagging watchers share.
 //!
-//! A watcher that lags behind must read old changes from the store. A stored change after the compacted revision is immutable, so
-//! one scan of a revision range serves every watcher that passes that range soon afterwards. A scan reads only the *head* of each
-//! change, which is the change without its value if that value is long. Each watcher then reads the long values that it needs.
+//! A watcher that lags behind must read old changes (puts and deletions) from the on-disk store. A stored change after the compacted
+//! revision is immutable, so one scan of a revision range serves every watcher that passes that range soon afterwards.
+//!
+//! The store keeps a long value apart from the rest of its change, which is called the *head*. A short value is part of the head. A
+//! scan reads only the heads, and each watcher then reads the long values that it needs.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -30,7 +32,7 @@ pub(super) struct StoredHistory {
     /// The first revision that was not yet stored when the view was taken.
     pub end: i64,
     id: GroupId,
-    /// The [`Group::instance_id`] that is read, which changes if a snapshot replaces the group.
+    /// The [`Group::instance_id`] when the view was taken. The group gets a new one if a snapshot replaces its state.
     instance_id: u64,
     /// The revision up to which the history is compacted.
     compacted: i64,
@@ -46,11 +48,13 @@ pub(super) struct Row {
     pub head: Bytes,
 }
 
-/// The rows of a range of complete revisions.
+/// The result of one scan: a row for every change in a range of revisions.
 pub(super) struct Scan {
     pub revisions: Range<i64>,
     rows: Vec<Row>,
+    /// The `instance_id` of the history that was scanned.
     instance_id: u64,
+    /// The memory of `rows`.
     bytes: usize,
     /// The memory of the scans of all groups, from which `bytes` is subtracted on drop.
     all_bytes: Arc<AtomicUsize>,
@@ -82,7 +86,7 @@ impl StoredHistory {
         let mut rows = Vec::<Row>::new();
         let (mut bytes, mut end) = (0, self.end);
         let first = Revision {
-            main: from.max(0), // negative revisions do not sort as keys
+            main: from.max(0), // the row key of a negative revision would sort after all others
             sub: 0,
         };
         for row in self.view.heads(first) {
@@ -90,6 +94,7 @@ impl StoredHistory {
             let starts_new_revision = rows
                 .last()
                 .is_some_and(|last| last.revision.main < revision.main);
+            // The scan stops at the end of the stored history, or between two revisions once it is large enough.
             if revision.main >= self.end || (starts_new_revision && bytes >= SCAN_BYTES) {
                 end = end.min(revision.main);
                 break;
@@ -117,6 +122,7 @@ impl StoredHistory {
 }
 
 impl Row {
+    /// Returns the row's size in memory, in bytes.
     pub fn memory(&self) -> usize {
         size_of::<Self>() + self.head.len()
     }
@@ -173,12 +179,12 @@ impl Scans {
         Ok(scan)
     }
 
-    /// Drops the older half of the scans, unless a scan is in progress. The scheduler calls it periodically to free memory.
+    /// Drops the older half of the scans, unless a scan is in progress. A background thread calls this periodically to free memory.
     pub fn drop_older_half(&self) {
         if let Some(mut scans) = self.0.try_lock() {
-            let kept = scans.len() / 2;
-            let old = scans.len() - kept;
-            *scans = scans.split_off(old);
+            let kept_count = scans.len() / 2;
+            let dropped_count = scans.len() - kept_count;
+            *scans = scans.split_off(dropped_count);
         }
     }
 }

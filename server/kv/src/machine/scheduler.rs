@@ -1,11 +1,12 @@
-//! The scheduler: a thread that decides which groups need background work, and queues them for two pools. It does no I/O itself.
+//! The scheduler: a thread that decides which groups need background work, and queues them for two thread pools. It does no I/O
+//! itself. Each pass of its loop over the groups is a *round*.
 //!
 //! The `checkpoint_jobs` pool writes checkpoints. A checkpoint copies a group's in-memory changes to the on-disk store. Until then,
 //! these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit (such as a
 //! change of permissions), or is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
 //!
-//! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* the obsolete changes out of the group's index. It also
-//! merges the group's tables on disk, and reclaims their space.
+//! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* (removes) the obsolete changes from the group's index. It also
+//! merges the files of the group's LSM tree, and reclaims their space.
 //!
 //! A `Slot` holds one group's in-memory state. Its locks are taken in this order: `checkpoint_lock`, `memory`, `deferred`.
 
@@ -28,7 +29,7 @@ use crate::group::Group;
 const PERIOD: Duration = Duration::from_millis(500);
 /// The minimum time between two rounds, however often the scheduler is woken.
 const MIN_PERIOD: Duration = Duration::from_millis(10);
-/// How long a round waits for a group that is being applied.
+/// How long a round waits for the lock of a group that is applying entries.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 /// A group that is unused for this long is unloaded.
 const IDLE_TIME: Duration = Duration::from_secs(120);
@@ -38,7 +39,7 @@ pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 const RELEASE_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
-/// The maximum number of eviction steps in one round.
+/// The maximum number of eviction steps in one round. Each step evicts the cached values of a limited number of one group's keys.
 const EVICTION_STEPS: usize = 256;
 
 /// The queues of the two pools, and the state that the scheduler keeps between its rounds.
@@ -53,8 +54,9 @@ pub(super) struct Scheduler {
     wakeup: Condvar,
     /// The total of unstored bytes above which checkpoints begin.
     checkpoint_threshold: AtomicUsize,
+    /// The number of groups whose index was in memory at the last check for idle groups.
     loaded_groups: AtomicUsize,
-    /// The bytes of cache misses in about the last half minute, as a decaying sum.
+    /// The bytes of the values that reads have missed in the cache in about the last half minute, as a decaying sum.
     pub missed_bytes: AtomicUsize,
     /// Groups that were last used before this moment are unloaded.
     unload_before: Mutex<Option<Instant>>,
@@ -121,10 +123,11 @@ impl Inner {
             let (slots, now) = (self.all_slots(), Instant::now());
             self.queue_largest_checkpoints(&slots);
             self.evict_values();
+            // A round that was requested early does only the work above. The rest runs at most once in each period.
             if now >= last_full_round + PERIOD {
                 last_full_round = now;
                 let missed = &self.scheduler.missed_bytes;
-                // Losing 1/64 in each period of 500 ms makes the sum cover about half a minute.
+                // The sum loses 1/64 of its value in each period of 500 ms, so it covers about half a minute.
                 missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
                 self.unload_idle(&slots, now);
                 self.schedule_maintenance(&slots, now);
@@ -203,7 +206,7 @@ impl Inner {
 
     /// Queues garbage collection where it is needed, and checkpoints for urgent edits, which affect access to a group.
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
-        // The trash holds the store's deleted files until they are removed from the disk.
+        // The trash is the list of deleted directories that the store has not yet managed to remove from the disk.
         if self.store.has_trash() {
             self.scheduler.gc_jobs.add_unless_running(GroupId(0)); // any group's job empties the trash
         }
@@ -227,6 +230,7 @@ impl Inner {
     pub(super) fn checkpoint_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.checkpoint_if_edited(id, slot)?;
+            // `unload_idle` has chosen the groups to unload by the time of their last use.
             let cutoff = *self.scheduler.unload_before.lock();
             if cutoff.is_some_and(|cutoff| *slot.last_used.lock() <= cutoff) {
                 self.unload(id, slot);
@@ -251,11 +255,12 @@ impl Inner {
         });
     }
 
-    /// Runs background work on a group. A failure is logged, and pauses the group's background work for [`RETRY_PERIOD`].
+    /// Runs background work on a group. An error is logged with `failure_message`, and pauses the group's background work for
+    /// [`RETRY_PERIOD`].
     pub(super) fn try_background_work(
         &self,
         id: GroupId,
-        failure: &str,
+        failure_message: &str,
         work: impl FnOnce(&Slot) -> Result<(), KvError>,
     ) {
         let Some(slot) = self.find_slot(id) else {
@@ -265,12 +270,12 @@ impl Inner {
             return;
         }
         if let Err(error) = work(&slot) {
-            tracing::warn!(group = %id, %error, "{failure}");
+            tracing::warn!(group = %id, %error, "{failure_message}");
             *slot.paused_until.lock() = Instant::now() + RETRY_PERIOD;
         }
     }
 
-    /// Whether cached values exceed their limit by more than an eighth, which is too much to wait for the next round.
+    /// Whether cached values exceed their limit by more than an eighth. Their eviction should then not wait for the next regular round.
     pub(super) fn is_cache_overfull(&self) -> bool {
         self.cached.bytes() > self.value_limit() / 8 * 9
     }
@@ -281,7 +286,7 @@ impl Inner {
             .value_limit(self.scheduler.missed_bytes.load(Ordering::Relaxed))
     }
 
-    /// Evicts cached values in short steps until they are within their limit. The groups take turns.
+    /// Evicts cached values in short steps until they are within their limit. The groups are visited in round-robin order.
     pub(super) fn evict_values(&self) {
         let mut eviction_cursor = self.scheduler.eviction_cursor.lock();
         for _ in 0..EVICTION_STEPS {
@@ -300,7 +305,7 @@ impl Inner {
                 break;
             };
             drop(slots);
-            // One pass over a group's keys may take several steps. The cursor advances only at its end.
+            // One pass over a group's keys may take several steps. The cursor moves to the next group only after the last step.
             let is_pass_finished = self
                 .with_loaded_group(id, Group::evict_values)
                 .unwrap_or(true);
@@ -311,7 +316,8 @@ impl Inner {
     }
 }
 
-/// Evaluates a predicate on a group. Returns false if the group is being loaded or stays locked. The next round tries again.
+/// Evaluates a predicate on a group. Returns false if the group is being loaded, or if its lock is not available in time. The next
+/// round tries again.
 fn try_test_group(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)

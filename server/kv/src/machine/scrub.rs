@@ -1,7 +1,8 @@
-//! The scrubber: a thread that slowly reads all files of the store, so that damage is repaired while other replicas are intact.
+//! The scrubber: a thread that slowly verifies the checksums of all files in the on-disk store. It finds damage early, so that a damaged
+//! replica can be rebuilt while the other replicas are still intact.
 //!
-//! Its reads bypass the page cache, and do not load any group into memory. `docs/internals/store.md#damage` has its schedule and
-//! its rate.
+//! The scrubber's reads bypass the page cache, and do not load any group into memory. One *pass* checks every group once.
+//! `docs/internals/store.md#damage` has the schedule and the rate.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -13,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use super::{Inner, KvMachine};
 use crate::store::SCRUB_READ_BYTES;
 
+/// The maximum rate at which the scrubber reads.
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The pause after each read, which limits the rate. A read has at most [`SCRUB_READ_BYTES`], and a smaller one gets the same pause.
 const PAUSE: Duration =
@@ -25,7 +27,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(60);
 pub(super) struct Scrubber {
     state: Mutex<State>,
     changed: Condvar,
-    /// Groups whose check has failed.
+    /// The groups whose check has failed. Each stays here until `take_damage` collects its report.
     suspects: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -73,7 +75,8 @@ impl KvMachine {
         self.inner.scrubber.changed.notify_one();
     }
 
-    /// Takes the damage reports of the groups that `is_wanted` accepts. Never waits.
+    /// Removes and returns the damage reports of the groups that `is_wanted` accepts. Each report is a group with its error message.
+    /// The reports of other groups stay for a later call. Never waits.
     #[doc(hidden)]
     pub fn take_damage(&self, is_wanted: impl Fn(GroupId) -> bool) -> Vec<(GroupId, String)> {
         let mut suspects = self.inner.scrubber.suspects.lock();
@@ -93,7 +96,8 @@ impl Inner {
         let Some(interval) = self.scrubber.await_interval() else {
             return;
         };
-        // Each process uses its own random order, so frequent restarts do not starve any group.
+        // Each process checks the groups in its own random order. With a fixed order, a node that restarts often would never check the
+        // last groups.
         let order = RandomState::new();
         let mut delay = interval.min(FIRST_DELAY);
         while self.scrubber.sleep(delay.max(PAUSE)) {

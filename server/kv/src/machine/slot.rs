@@ -1,4 +1,4 @@
-//! A [`Slot`] holds one group's in-memory state behind a lock. The machine has one slot for each group.
+//! A [`Slot`] holds one group's in-memory state behind a lock. The node's key-value state machine has one slot for each group.
 //!
 //! Applying entries or loading a group can hold that lock for a long time, while async request handlers and the background
 //! scheduler must not wait. The slot therefore keeps copies of the facts that they need, mostly in atomics. A thread that changes
@@ -26,18 +26,19 @@ pub(super) enum Memory {
     Absent,
     /// Everything but the index of keys is in memory. Entries that need no keys can be applied.
     Idle(Box<Group>),
-    /// The index is being loaded. Committed entries may be deferred until it is ready, so the state must not be read.
+    /// The index is being loaded. Committed entries may be *deferred* (queued) until it is ready, so the state may be stale and must
+    /// not be read.
     Loading(Box<Group>),
     /// The whole state is in memory, including the index.
     Loaded(Box<Group>),
     /// The state is being replaced or removed, or an entry was only partly applied.
     Discarded,
-    /// A checkpoint or a merge of the store's files has found damage. The engine replaces the group's state.
+    /// A checkpoint or a merge of the store's files has found damage. The Raft engine then rebuilds the group's state.
     Damaged,
 }
 
 impl Memory {
-    /// Returns the group if all its entries are applied, with or without its index.
+    /// Returns the group, with or without its index, unless it is loading and may have deferred entries.
     pub fn up_to_date_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loaded(group) => Some(group),
@@ -74,9 +75,9 @@ pub(super) struct Slot {
     pub memory: RwLock<Memory>,
     /// The entries that wait for the index to be loaded. A thread that needs both locks must lock `memory` first.
     pub deferred: Mutex<Deferred>,
-    /// Held during a checkpoint, and while the memory is discarded. Lock this before `memory`.
+    /// Held during a checkpoint, and while the in-memory state is being discarded. Lock this before `memory`.
     pub checkpoint_lock: Mutex<()>,
-    /// The newest revision, for watchers. A thread that borrows the value must not wait for `memory` meanwhile.
+    /// The newest revision, for watchers. A thread that borrows the value must not wait for the lock of `memory` meanwhile.
     pub newest_revision: watch::Sender<i64>,
     /// Cached reads of the stored history, for lagging watchers.
     pub scans: Scans,
@@ -86,11 +87,11 @@ pub(super) struct Slot {
     pub is_used: AtomicBool,
     /// The time of the last scheduler round that found the index used.
     pub last_used: Mutex<Instant>,
-    /// The number of requests in flight that need the index.
+    /// The number of requests in flight that need the index. Each of them *pins* the index, which keeps it from being unloaded.
     pub pins: AtomicUsize,
     /// When the index was unloaded. The next load clears this.
     pub unloaded_at: Mutex<Option<Instant>>,
-    /// Whether the index was needed again just after it was last unloaded. It is then not evicted to make room for another.
+    /// Whether the index was needed again just after it was last unloaded. Loading another group's index then does not evict this one.
     pub is_thrashing: AtomicBool,
     /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
@@ -104,7 +105,7 @@ pub(super) struct Slot {
     pub index_bytes: AtomicUsize,
     /// The memory that the index and the leases take now.
     pub resident_bytes: AtomicU64,
-    /// The memory that the index and the leases take while the index is loaded.
+    /// The memory that the index and the leases take when the index is loaded. The value is kept after the index is unloaded.
     pub loaded_bytes: AtomicU64,
     /// Whether `resident_bytes` measures an index that is still being built.
     pub is_building: AtomicBool,
@@ -114,7 +115,7 @@ pub(super) struct Slot {
     pub is_auth_disabled: AtomicBool,
     /// The key that signs the group's tokens, if authentication is enabled.
     pub token_key: Mutex<Option<TokenKey>>,
-    /// Whether this member has the CORRUPT alarm.
+    /// Whether etcd's CORRUPT alarm is raised for this member.
     pub is_corrupt: AtomicBool,
     /// Whether the state has changed since the last consistency check, which compares it with the other members' states.
     pub needs_comparison: AtomicBool,
@@ -172,7 +173,7 @@ impl Slot {
         }
     }
 
-    /// Sets the time of the last use to `now` if [`Self::mark_index_used`] was called since the previous call. Returns that time.
+    /// Sets `last_used` to `now` if [`Self::mark_index_used`] was called since the previous update. Returns `last_used`.
     pub fn update_last_used(&self, now: Instant) -> Instant {
         let mut last_used = self.last_used.lock();
         if self.is_used.swap(false, Ordering::SeqCst) {
@@ -181,7 +182,7 @@ impl Slot {
         *last_used
     }
 
-    /// Updates the fields that are copies from `memory`. The caller holds the write lock.
+    /// Updates the fields that are copies from `memory`. The caller holds the write lock of `memory`.
     pub fn refresh_copies(&self, memory: &Memory) {
         let group = memory.opened_group();
         let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
@@ -213,10 +214,10 @@ impl Slot {
         let changes = group.map_or(0, |group| group.keys.changes());
         let keys = loaded.map_or(changes, |group| group.keys.count());
         self.keys.store(keys, Ordering::Relaxed);
-        let index = loaded.map_or(0, |group| {
+        let index_bytes = loaded.map_or(0, |group| {
             group.keys.memory_bytes() + group.recent.stored_bytes()
         });
-        self.index_bytes.store(index, Ordering::Relaxed);
+        self.index_bytes.store(index_bytes, Ordering::Relaxed);
         self.refresh_footprint(memory);
         let unstored = group.map_or(0, |group| group.recent.unstored_bytes());
         let old_unstored = self.unstored_bytes.swap(unstored, Ordering::Relaxed);
@@ -246,7 +247,8 @@ impl Slot {
         self.loaded_bytes.store(loaded, Ordering::Relaxed);
     }
 
-    /// Runs `work` under the write lock, to change caches or bookkeeping. It must not change the group's replicated state.
+    /// Runs `work` under the write lock, to change caches or bookkeeping. `work` must not change the group's replicated state. Returns
+    /// `None` if the group is not in memory.
     pub fn with_group_mut<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
         let result = memory.opened_group_mut().map(work);
