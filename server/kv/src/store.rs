@@ -1,15 +1,15 @@
-//! The on-disk store: one LSM tree for each group, without a write-ahead log of its own.
+//! The on-disk store of the key-value state machine: one LSM tree for each group, without a write-ahead log of its own.
 //!
 //! ```text
 //! version                  the format version
 //! groups/GROUP.GENERATION  one tree; a restore begins a new generation
 //! ```
-//! Each write is a checkpoint: a sorted [`Batch`] that becomes new files of the tree, atomically and durably. The entries that
-//! were applied after the last checkpoint are recovered from the Raft log. Reads go through a [`View`], which pins only the files
-//! of its own group.
+//! Entries are applied in memory, and an occasional *checkpoint* writes a group's changes here. A checkpoint is a sorted [`Batch`] that
+//! becomes new files of the tree, atomically and durably. After a crash, the entries since the last checkpoint are replayed from the
+//! Raft log. Reads go through a point-in-time [`View`], which *pins* (keeps on disk) only the files of its own group.
 //!
 //! Each tree has a *summary* row with its group's applied index, revisions, checksums and totals. A tree without that row counts
-//! as empty, and its group rejects reads until it is filled.
+//! as empty, and its group rejects reads until its state is restored.
 //!
 //! Restoring a snapshot creates a new tree for the group, with a higher *generation* number. The new tree supersedes the old one
 //! as soon as its directory exists.
@@ -76,7 +76,7 @@ impl Store {
     /// Opens or creates the store in `dir`, and migrates one of an earlier release. `cache_bytes` bounds the block cache.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         match Self::open_or_migrate(dir, cache_bytes) {
-            // A store of the old format is too damaged to migrate. It is renamed, and an empty store takes its place.
+            // If a store of the old format is too damaged to migrate, it is renamed, and an empty store takes its place.
             Err(error) if error.is_damage() && legacy::is_unmigrated(dir) => {
                 aside::move_aside(dir, &error)?;
                 Self::open_or_migrate(dir, cache_bytes)
@@ -108,8 +108,8 @@ impl Store {
 
     /// Finds the newest tree of each group, and finishes the deletions that a crash has interrupted.
     ///
-    /// A tree is deleted in two steps. A marker file first makes the deletion durable. The directory is then renamed to *trash*,
-    /// and removed.
+    /// A tree is deleted in two steps. A marker file first makes the deletion durable. The directory then gets the extension `.trash`,
+    /// and is removed.
     fn open_trees(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
@@ -129,6 +129,8 @@ impl Store {
         }
         let newest = found.keys().map(|&(_, generation)| generation).max();
         let mut trees = BTreeMap::<GroupId, Arc<Tree>>::new();
+        // `found` is sorted by group and generation, so each tree supersedes the preceding one of its group. Dropping a tree that is
+        // marked as deleted removes its directory.
         for ((group, _), path) in found {
             if let Some(older) = trees.remove(&group) {
                 older.mark_deleted()?;
@@ -177,17 +179,17 @@ impl Store {
         self.tree(group).map_or(Ok(View::empty(group)), Tree::view)
     }
 
-    /// Reads a stored change while a Raft entry is being applied. A partly applied entry cannot be abandoned, so transient errors
-    /// are retried.
+    /// Reads a stored change (a put or a deletion) while a Raft entry is being applied. A partly applied entry cannot be abandoned, so
+    /// transient errors are retried.
     pub fn fetch(&self, group: GroupId, revision: Revision) -> Result<Arc<Change>, StoreError> {
         self.space
             .retry_transient(|| self.view(group)?.required_change(revision))
     }
 
-    /// Writes the batch that `fill` makes, atomically and durably. `bytes` estimates its size.
+    /// Writes the rows that `fill` adds to a batch, atomically and durably. `bytes` estimates their size.
     ///
     /// A failed batch may have reached the disk nevertheless, so the next batch must write or delete all its rows again. The caller
-    /// serializes this call with [`Self::clear`] and [`Self::remove`] of the same group.
+    /// must not run this call concurrently with [`Self::clear`] or [`Self::remove`] of the same group.
     pub fn write<E: From<StoreError>>(
         &self,
         group: GroupId,
@@ -214,7 +216,7 @@ impl Store {
         fs::create_dir(&dir).map_err(storage_error)?;
         let tree = Tree::new(group, dir, &self.caches)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
-        // The retry happens here, because a later call could no longer delete the older tree.
+        // Transient errors are retried here. The older tree has already left `trees`, so a later call could not delete it.
         self.space.retry_transient(|| {
             self.caches
                 .sync_dir(&self.dir.join(GROUPS))
@@ -266,7 +268,7 @@ impl Store {
             .map_or(Ok(()), |tree| tree.collect_garbage(effort, &self.space))
     }
 
-    /// Returns the garbage collection effort that the current free space calls for.
+    /// Returns how eagerly garbage should be collected, given the current free space.
     pub fn effort(&self) -> Effort {
         // Collection becomes eager once the disk is too full for clients' puts.
         if self.space.admits(Priority::Puts) {
@@ -297,7 +299,8 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     })
 }
 
-/// Wraps an I/O error inside a tree, which may mean a full disk or damage.
+/// Converts an I/O error in a tree's files, which may mean a full disk or damage. `StoreError` wraps such errors in the error type of
+/// fjall, the database library of earlier releases.
 fn storage_error(error: io::Error) -> StoreError {
     fjall::Error::Io(error).into()
 }

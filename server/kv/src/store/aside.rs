@@ -1,6 +1,7 @@
-//! Renames a damaged store that an earlier release wrote. Its files are kept, because they may hold the last copy of a group.
+//! Moves a store aside: renames its directory if an earlier release wrote it and it is too damaged to migrate. `Store::open` then
+//! creates an empty store. The old files are kept, because they may hold the last copy of a group.
 //!
-//! The engine then finds at startup that the groups' state is missing, and rebuilds it from snapshots, the log or peers.
+//! The Raft engine then finds at startup that the groups' state is missing, and rebuilds it from snapshots, the log or peers.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

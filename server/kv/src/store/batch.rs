@@ -4,7 +4,7 @@
 //!
 //! 1. The *changes*, which are the puts and deletions of keys. A long change is split into a *head* row and a value row.
 //! 2. The *settings*: leases, users, roles, the group's name, alarms and options.
-//! 3. The *lease checkpoint*, which has the ages of the leases, so that the next leader can continue from them.
+//! 3. The *lease checkpoint*, which has the time since each lease's last renewal, so that a new leader does not restart the TTLs.
 //! 4. The *summary*, which has the group's applied index, revisions, checksums and totals.
 
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
@@ -27,7 +27,7 @@ pub(crate) struct Batch<'a> {
     lsm: &'a AnyTree,
     /// The size of the changes that this batch deletes, in bytes.
     deleted_bytes: u64,
-    /// Whether any value is long enough to go into a separate value file.
+    /// Whether any value is long enough that the library stores it in a *value file*, apart from the tree's sorted files.
     has_long_rows: bool,
 }
 
@@ -99,7 +99,7 @@ impl<'a> Batch<'a> {
         with_tree_path(self.lsm, written)
     }
 
-    /// Writes the last checkpoint of the group's leases.
+    /// Writes the group's latest lease checkpoint.
     pub fn put_lease_checkpoint(&mut self, checkpoint: &LeaseCheckpoint) -> Result<(), StoreError> {
         self.put_raw(&key::LEASE_CHECKPOINT, Some(&checkpoint.to_row()))
     }
@@ -109,7 +109,7 @@ impl<'a> Batch<'a> {
         self.put_raw(&key::SUMMARY, Some(&summary.encode()))
     }
 
-    /// Commits the batch, and returns the bytes that it has deleted.
+    /// Commits the batch, and returns the size of the changes that it has deleted, in bytes.
     ///
     /// The tree stores a running total of deleted bytes for garbage collection. `deleted_before` is that total before this batch.
     pub(super) fn commit(mut self, deleted_before: u64) -> Result<u64, StoreError> {
@@ -130,6 +130,7 @@ impl<'a> Batch<'a> {
     }
 }
 
+/// Converts a result of the library, and adds the tree's directory to its error.
 fn with_tree_path<T>(lsm: &AnyTree, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
     result.map_err(|error| StoreError::from(error).at(&lsm.tree_config().path))
 }

@@ -8,8 +8,10 @@
 //!
 //! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first treated as transient. After each such error the store *probes* the disk:
 //! it writes, syncs and reads a temporary file. If the probe fails, the disk is failing. If probes succeed while one group's errors
-//! persist and another member leads that group, the group is damaged. The rule about the leader protects the last replica that has
-//! the group's state, because that replica is the leader. `docs/internals/store.md#a-failing-disk` lists all outcomes.
+//! persist and another member leads that group, the local replica is damaged.
+//!
+//! The condition about the leader protects a group's last copy. If only one replica still has the state, that replica is the leader, so
+//! it sees no other leader. `docs/internals/store.md#a-failing-disk` lists all outcomes.
 //!
 //! The node also *polls* the reads in progress every 200 ms, to detect a disk that hangs without an error.
 
@@ -30,8 +32,8 @@ use crate::error::{StoreError, is_device_failure};
 
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
-/// The delay that applies instead of [`DAMAGE_DELAY`] if no other member leads the group. It is finite because the replica's
-/// failing entries block other groups.
+/// The delay that applies instead of [`DAMAGE_DELAY`] if no other member leads the group. It is finite because the replica
+/// retries its failing reads while it applies entries, which blocks other groups.
 const DAMAGE_DELAY_WITHOUT_OTHER_LEADER: Duration = Duration::from_secs(120);
 /// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
@@ -46,7 +48,7 @@ pub(crate) struct Device {
     /// The directory in which probes write their file.
     dir: PathBuf,
     is_failing: AtomicBool,
-    /// The groups with errors since a probe last failed.
+    /// The groups that have had I/O errors. A failed probe clears the map, because the disk then explains those errors.
     suspects: Mutex<BTreeMap<GroupId, Suspect>>,
     /// The number of reads in progress, for each of two alternating rounds. A poll starts the next round once all reads of the
     /// previous one have ended. This finds a stalled read without a timestamp for each read.
@@ -65,7 +67,8 @@ struct Suspect {
     other_leader: Option<NodeId>,
     /// The time from which [`DAMAGE_DELAY`] is measured.
     delay_started_at: Instant,
-    /// Whether the last poll found no other leader. A starting node does not poll yet, and so discards no state.
+    /// Whether the last poll found that no other member leads the group. It is false until the first poll, so the shorter delay applies
+    /// while the node starts. A starting node discards no state.
     has_no_other_leader: bool,
 }
 
@@ -139,14 +142,14 @@ impl Device {
         self.slow_polls.load(Relaxed).count_ones() >= SLOW_POLLS
     }
 
-    /// Probes a failing device to detect its recovery, because no client request reaches it any more.
+    /// Probes a failing device to detect its recovery. No client request reaches such a device, so nothing else would show that it works.
     pub fn probe_for_recovery(&self) {
         if self.is_failing() && !self.is_slow() && self.probe_succeeds() {
             self.is_failing.store(false, Relaxed);
         }
     }
 
-    /// Converts a persistent I/O error in a group's files into damage. Returns any other error unchanged.
+    /// Returns a damage error if this I/O error in a group's files has persisted on a working disk. Returns any other error unchanged.
     pub fn classify_error(&self, group: GroupId, error: StoreError) -> StoreError {
         if !error.is_device_failure() {
             return error;
@@ -186,7 +189,7 @@ impl Device {
     }
 }
 
-/// Writes a page in a directory, and returns the time that its read from the device takes.
+/// Writes and syncs one page of a temporary file in `dir`, and reads it back past the page cache. Returns the duration of that read.
 pub fn probe(dir: &Path) -> io::Result<Duration> {
     let (file, mut page) = (tempfile::tempfile_in(dir)?, [1; 4096]);
     file.write_all_at(&page, 0)?;

@@ -1,9 +1,10 @@
-//! Checks the integrity of one file of an LSM tree, where the LSM library omits the check.
+//! Checks the integrity of one file of an LSM tree, where the LSM library omits the check. The store checks a file's table of contents
+//! when it opens the tree. The *scrub*, a background verification of all files, checks the whole file.
 //!
 //! The file is a table (a sorted file of the tree) or a value file (which holds long values). Both have this layout:
 //!
 //! ```text
-//! sections | table of contents | trailer: format (6 bytes), then XXH3 u128, offset u64 and length u64 of the contents
+//! sections | table of contents | trailer: format (6 bytes), then XXH3 u128, offset u64 and length u64 of the table of contents
 //! ```
 
 use std::fs::File;
@@ -31,7 +32,7 @@ const PAGE_BYTES: usize = 4096;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ListedFile {
     pub path: PathBuf,
-    /// The XXH3 of all its bytes.
+    /// The XXH3 hash of the whole file, according to the manifest.
     pub checksum: u128,
 }
 
@@ -40,7 +41,7 @@ impl ListedFile {
     ///
     /// 1. A bit flips in the number of sections.
     /// 2. The library allocates memory for that number before it verifies the checksum.
-    /// 3. The allocation fails, which ends the process at each start.
+    /// 3. The allocation fails and aborts the process, again after each restart.
     pub fn check_table_of_contents(&self) -> Result<(), StoreError> {
         self.to_result(
             self.has_valid_table_of_contents(),
@@ -50,17 +51,18 @@ impl ListedFile {
 
     fn has_valid_table_of_contents(&self) -> io::Result<bool> {
         let file = File::open(&self.path)?;
-        let bytes = file.metadata()?.len();
-        let start = bytes.saturating_sub(TAIL_BYTES);
-        let mut tail = vec![0; usize::try_from(bytes - start).expect("a small number")];
-        file.read_exact_at(&mut tail, start)?;
+        let file_bytes = file.metadata()?.len();
+        let tail_start = file_bytes.saturating_sub(TAIL_BYTES);
+        let mut tail = vec![0; usize::try_from(file_bytes - tail_start).expect("a small number")];
+        file.read_exact_at(&mut tail, tail_start)?;
         let Some((before_trailer, trailer)) = tail.split_last_chunk::<TRAILER_BYTES>() else {
             return Ok(false);
         };
         // The first 6 bytes of the trailer identify the format.
         let fields = &mut &trailer[6..];
         let checksum = u128::from_le_bytes(take(fields)?);
-        let offset = u64::from_le_bytes(take(fields)?).checked_sub(start);
+        // The trailer has the offset of the table of contents in the file. `offset` is its position in `tail`.
+        let offset = u64::from_le_bytes(take(fields)?).checked_sub(tail_start);
         let contents =
             offset.and_then(|offset| before_trailer.get(usize::try_from(offset).ok()?..));
         Ok(contents.map(xxh3_128) == Some(checksum))
@@ -70,26 +72,26 @@ impl ListedFile {
     /// error.
     pub fn check_whole(&self, should_continue: &dyn Fn() -> bool) -> Result<(), StoreError> {
         let is_valid = self
-            .sum(should_continue)
+            .compute_checksum(should_continue)
             .map(|sum| sum.is_none_or(|sum| sum == self.checksum));
         self.to_result(is_valid, "the file does not match its checksum")
     }
 
     /// Returns the checksum of the whole file, or `None` if `should_continue` has ended the read.
-    fn sum(&self, should_continue: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
+    fn compute_checksum(&self, should_continue: &dyn Fn() -> bool) -> io::Result<Option<u128>> {
         let file = File::open(&self.path)?;
         // Direct I/O bypasses the page cache, which would hide damage on the disk and evict the pages of active groups.
         let mut is_direct = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
         let mut buffer = vec![0; SCRUB_READ_BYTES + PAGE_BYTES];
         let aligned = buffer.as_ptr().align_offset(PAGE_BYTES);
         let piece = &mut buffer[aligned..][..SCRUB_READ_BYTES];
-        let (mut sum, mut offset) = (Xxh3Default::new(), 0);
+        let (mut hasher, mut offset) = (Xxh3Default::new(), 0);
         loop {
             match file.read_at(piece, offset) {
-                Ok(0) => return Ok(Some(sum.digest128())),
+                Ok(0) => return Ok(Some(hasher.digest128())),
                 Ok(_) if !should_continue() => return Ok(None),
                 Ok(bytes) => {
-                    sum.update(&piece[..bytes]);
+                    hasher.update(&piece[..bytes]);
                     offset += bytes as u64;
                 }
                 // The file system rejects this direct read, so it is repeated through the page cache.

@@ -9,8 +9,8 @@ use super::{legacy, storage_error, sync_dir};
 use crate::error::StoreError;
 
 pub(super) const FILE: &str = "version";
-/// The prefix of the version file. Earlier releases used the database library fjall, whose version file has the same prefix. They
-/// therefore refuse this store as an unknown version.
+/// The prefix of the version file. Earlier releases used the database library fjall, whose version file has the same prefix. Those
+/// releases therefore read this file, and refuse the store because they do not know its version byte.
 const MAGIC: [u8; 3] = *b"FJL";
 /// The version byte that fjall writes.
 const LEGACY: u8 = 3;
@@ -23,8 +23,9 @@ pub(super) enum Format {
     /// The store is new, or has lost its version file. The loss is harmless, because the store's LSM trees have their own
     /// checksums.
     Missing,
-    /// A fjall database, as written by the earlier releases (commits ef8e1ed and 09a7341).
+    /// A fjall database, as written by the releases 0.1.0 and 0.1.1.
     Legacy,
+    /// One LSM tree for each group.
     Current,
 }
 
@@ -64,7 +65,7 @@ pub(super) fn write(dir: &Path) -> io::Result<()> {
 pub(super) struct Lock(File);
 
 impl Drop for Lock {
-    /// Unlocks explicitly. Closing the file is not enough, because a forked child process holds a copy of it until its `exec`.
+    /// Unlocks explicitly. Closing the file is not enough, because a forked child holds a copy of the descriptor until it calls `exec`.
     fn drop(&mut self) {
         self.0.unlock().ok(); // after a failure, the lock ends when the last copy of the descriptor is closed
     }

@@ -1,4 +1,6 @@
-//! The old store format of releases ef8e1ed and 09a7341, in which all groups share one database of the LSM library fjall.
+//! Opens, moves and deletes a store in the old format of releases 0.1.0 and 0.1.1, for the submodules that convert from and to it.
+//!
+//! In that format all groups share one database of the LSM library fjall, with four *keyspaces* (fjall's term for tables):
 //!
 //! ```text
 //! keyspace   key (big endian)              value
@@ -28,7 +30,8 @@ mod downgrade;
 mod upgrade;
 
 const KEYSPACES: &str = "keyspaces";
-/// The marker file of a database from which the migration could not read some group. Such a database is not deleted.
+/// The marker file of a database from which the migration could not read some group. Such a database is moved aside instead of being
+/// deleted. The marker is a copy of the old version file, and becomes the version file of the moved database.
 const KEEP_MARKER: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
 const DOWNGRADE_DIR: &str = "downgrade";
@@ -36,10 +39,11 @@ const DOWNGRADE_DIR: &str = "downgrade";
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
-/// Only damage can produce a sequence number this high. These numbers have no checksum, and fjall panics at twice this value.
+/// Only damage can produce a sequence number this high in fjall's journal. The numbers have no checksum there, and fjall panics at
+/// twice this value.
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
-/// An open database of the old format, with its keyspaces (fjall's term for tables).
+/// An open database of the old format, with its keyspaces.
 struct Legacy {
     groups: Keyspace,
     revisions: Keyspace,
@@ -52,6 +56,7 @@ impl Legacy {
     /// Opens or creates the database, without background threads.
     fn open(dir: &Path) -> Result<Self, StoreError> {
         for keyspace in fs::read_dir(dir.join(KEYSPACES)).into_iter().flatten() {
+            // Each keyspace is an LSM tree. fjall does not verify the checksum of its manifest, the file that lists the tree's files.
             manifest::check(&keyspace?.path())?;
         }
         let builder = Database::builder(dir)
@@ -74,6 +79,7 @@ impl Legacy {
     }
 }
 
+/// Returns the key of a group's row in the old database: the group id, followed by `key`.
 fn row_key(group: GroupId, key: &[u8]) -> Vec<u8> {
     [&group.0.to_be_bytes(), key].concat()
 }
@@ -101,6 +107,7 @@ fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// Moves the database's files, except its version file, from one directory to another.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     for file in files(from)? {
         fs::rename(&file, to.join(file.file_name().unwrap_or_default()))?;

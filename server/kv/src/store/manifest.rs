@@ -1,7 +1,7 @@
 //! Verifies and parses the manifest of an LSM tree: the file in which the `lsm_tree` library lists the tree's other files.
 //!
-//! The library writes a checksum of each manifest, but never verifies it. A damaged manifest can make it delete tables as
-//! unreferenced, or exhaust the memory.
+//! The library writes a checksum of each manifest, but never verifies it. With a damaged manifest, the library may delete live files as
+//! unreferenced, or exhaust the memory. The store therefore verifies the manifest before it opens a tree.
 //!
 //! This module parses the library's private file format. That is one reason why `Cargo.toml` pins the library's exact version.
 //!
@@ -22,8 +22,8 @@ use crate::error::StoreError;
 /// The file that names the current manifest. It holds the manifest's number (`u64`), its XXH3 checksum (`u128`), and a zero byte.
 pub(super) const CURRENT: &str = "current";
 
-/// Checks the manifest of the tree in `dir`. If [`CURRENT`] is missing or too short, nothing is checked, and the library handles
-/// it.
+/// Checks the manifest of the tree in `dir`. If [`CURRENT`] is missing or too short, nothing is checked, and that case is left to
+/// the library.
 pub(super) fn check(dir: &Path) -> Result<(), StoreError> {
     read_checked(dir).map(drop)
 }
@@ -73,7 +73,8 @@ fn read_current(dir: &Path) -> Result<Option<(u64, u128)>, StoreError> {
     }))
 }
 
-/// Lists the files in a manifest, whose sections have this format:
+/// Lists the files in a manifest. Its two sections have this format, where `n × item` is a count followed by that many items, and
+/// `blob_files` are the value files:
 ///
 /// ```text
 /// tables      levels u8 × (runs u8 × (tables u32 × (file, sequence number u64)))

@@ -1,4 +1,4 @@
-//! Reclaims the disk space of deleted rows ("garbage") in a group's LSM tree.
+//! Reclaims the disk space of deleted rows ("garbage") in a group's LSM tree. The store's garbage collection calls it.
 //!
 //! The tree keeps its rows in sorted files, the *tables*, and its long values in separate *value files*. There are two stages:
 //!
@@ -6,7 +6,7 @@
 //! 2. If the other value files hold too much garbage, their live values are rewritten. This runs in steps that fit
 //!    the free space, so it works on a nearly full disk.
 //!
-//! Each step reserves its space first, so the rewrites of several groups do not plan with the same free bytes.
+//! Each step reserves its space first, so the rewrites of several groups do not count on the same free bytes.
 //! A replaced file stays on disk while a *view* (a point-in-time reader) still uses it.
 
 use std::thread;
@@ -32,7 +32,7 @@ const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 /// How much garbage justifies a rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// Garbage is at least a third of the tree. A deleted byte thus costs at most two rewritten ones.
+    /// Garbage is at least a third of the tree. At most two bytes are thus rewritten for each deleted byte.
     Amortized,
     /// Garbage is at least a sixteenth of the tree. This applies while the disk is nearly full.
     Eager,
@@ -49,8 +49,11 @@ pub(super) struct GarbageStats {
     pub unmerged_tables: usize,
     /// Bytes in value files that no table refers to.
     stale_bytes: u64,
+    /// The size of all tables on disk.
     pub table_bytes: u64,
+    /// The size of all value files on disk.
     value_bytes: u64,
+    /// The number of value files.
     value_files: u64,
 }
 
@@ -116,6 +119,7 @@ impl Tree {
         let reserved = space.reserve_for_rewrite(self.garbage_stats().table_bytes);
         self.merge_all_tables(space)?;
         drop(reserved);
+        // The merge has dealt with the tables, so only the garbage in value files can justify the second stage.
         let values_only = GarbageStats {
             deleted_bytes: 0,
             unmerged_tables: 0,
@@ -125,6 +129,7 @@ impl Tree {
             return Ok(());
         }
         let mut next_key = Some(Slice::empty());
+        // Each round copies as many live values into new files as the free space allows. Its merge then frees the old files.
         while next_key.is_some() && !self.is_deleted() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             // The minimum of 1 makes each round copy at least one value.
@@ -138,13 +143,13 @@ impl Tree {
             }
             self.merge_all_tables(space)?;
             if next_key.is_some() && !self.wait_for_old_views() {
-                break; // a backup keeps the old files, so further steps would only fill the disk
+                break; // a long reader, such as a backup, keeps the old files, so further steps would only fill the disk
             }
         }
         Ok(())
     }
 
-    /// Waits briefly for the views of older versions to close, and deletes the files that they used. Returns whether it succeeded.
+    /// Waits briefly for the views that still use replaced files to close. Returns whether they have closed and those files are deleted.
     fn wait_for_old_views(&self) -> bool {
         let started_at = Instant::now();
         while self.has_old_views() && started_at.elapsed() < VIEW_TIMEOUT {
@@ -163,10 +168,10 @@ impl Tree {
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
-                // The merge fails early if the disk lacks the space for them.
+                // The merge fails early if the disk lacks the space for the merged tables.
                 space.check_free(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
                 catch_panic(|| lsm.major_compact(TABLE_BYTES, oldest_read_seqno))?;
-                // An old view may have kept deleted rows in the merged tables.
+                // The merge keeps the deleted rows that an old view can still read. Their bytes then still count as garbage.
                 if lsm.tombstone_count() == 0 || !self.has_old_views() {
                     self.update_deleted_bytes(|deleted| {
                         deleted.saturating_sub(garbage_stats.deleted_bytes)
@@ -183,7 +188,8 @@ impl Tree {
     }
 }
 
-/// Rewrites about `bytes` of the rows in value files, from the key `first` on. Returns the key at which to continue.
+/// Rewrites about `bytes` of the rows in value files, from the key `first` on. Returns the key at which to continue, or `None` after the
+/// last row.
 fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
     let mut batch = Batch::begin(lsm)?;
     let mut next_key = None;

@@ -1,7 +1,8 @@
-//! Scrubs a group's LSM tree: checks all its files against the checksums in its manifest, which lists those files. The machine's
-//! scrubber thread calls this in the background, to find damage in data that nobody reads.
+//! Scrubs a group's LSM tree: checks all its files against the checksums in its manifest, which lists those files. A background thread
+//! (`machine/scrub.rs`) calls this to find damage in data that nobody reads.
 //!
-//! The check neither opens the tree nor pins its files, so it delays no rewrite and keeps no group in memory.
+//! The check does not open the tree, and does not keep its files from being deleted. It therefore delays no garbage collection, and keeps
+//! no group in memory.
 
 use multiraft_engine::types::GroupId;
 
@@ -10,7 +11,8 @@ use super::tree::Tree;
 use crate::error::StoreError;
 
 impl Store {
-    /// Verifies a group's files, and records any damage for [`Self::take_damage_report`]. `should_continue` is called after each read.
+    /// Verifies a group's files, and records any damage for [`Self::take_damage_report`]. `should_continue` is called after each read,
+    /// and ends the check of the current file by returning false.
     pub fn scrub(
         &self,
         group: GroupId,
@@ -45,7 +47,7 @@ impl Store {
                     .map_err(|error| tree.classify_error(error))
             };
             let checked = self.space.retry_transient(check);
-            // A merge may have deleted the file meanwhile.
+            // A merge may have deleted the file meanwhile, so an error counts only if the manifest still lists the file.
             if checked.is_err() && files()?.contains(&file) {
                 return checked;
             }
@@ -53,7 +55,8 @@ impl Store {
         Ok(())
     }
 
-    /// Takes the damage report of a group's current tree. The report belongs to the tree, so a restored group has none.
+    /// Removes and returns the error message of a group's failed scrub. The report belongs to the group's tree, so it disappears when a
+    /// snapshot replaces that tree.
     pub fn take_damage_report(&self, group: GroupId) -> Option<String> {
         self.tree(group)?.damage_report.lock().take()
     }

@@ -1,7 +1,7 @@
 //! Reserves disk space for the store's writes, and retries work that fails for lack of space or file descriptors.
 //!
 //! The store shares its disk with the Raft log. An [`Account`] tracks the free space, and a [`Claim`] on it keeps bytes reserved
-//! until the claim is dropped.
+//! until the claim is dropped. Work of a lower `Priority` must leave more space free, so it is refused first as the disk fills.
 //!
 //! The store has two kinds of writes:
 //! - A *checkpoint* writes a group's in-memory changes. On a full disk, entries are applied in memory up to a limit, and applying
@@ -35,11 +35,13 @@ pub(crate) struct Space {
     /// Whether the last checkpoint failed for lack of space.
     is_full: AtomicBool,
     pub account: Arc<Account>,
+    /// Whether the node is stopping, which ends all retries.
     is_stopping: AtomicBool,
-    /// Held while a rewrite waits for its reservation, so that small ones cannot starve a large one.
+    /// Held while a rewrite waits for its reservation, so that small rewrites cannot starve a large one.
     queue: Mutex<()>,
     /// The total of all current [`Reservation`]s.
     reserved_bytes: Mutex<u64>,
+    /// Signalled when a reservation ends.
     released: Condvar,
 }
 
@@ -80,7 +82,7 @@ impl Space {
     /// Reserves the space for a write of this size. Fails if it would fill the disk, which the log shares.
     pub fn reserve_for_write(&self, bytes: u64) -> Result<Claim, StoreError> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        // `Accepted` is the highest priority: the entries behind this write are in the log already.
+        // `Accepted` is the highest priority: the entries whose changes are written here are in the log already.
         let claim = self.account.claim(Priority::Accepted, bytes);
         claim.map_err(|_| StoreError::Full)
     }
@@ -93,7 +95,7 @@ impl Space {
 
     /// Reserves `bytes` for a rewrite. Waits until all running rewrites and this one fit into [`Account::room_to_rewrite`].
     ///
-    /// A rewrite that exceeds that limit alone waits until no other one runs, and must then work in smaller steps.
+    /// A rewrite that is larger than that limit waits until no other rewrite runs, and must then work in smaller steps.
     pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> Reservation<'_> {
         let _queue = self.queue.lock();
         let mut reserved = self.reserved_bytes.lock();
@@ -104,7 +106,7 @@ impl Space {
         Reservation {
             space: self,
             bytes,
-            // `hold` claims the bytes without checking that they are free.
+            // The claim needs no check of the free space, because it is limited to `room_to_rewrite`.
             _claim: self
                 .account
                 .claim_unchecked(bytes.min(self.account.room_to_rewrite())),
@@ -116,7 +118,7 @@ impl Space {
         self.queue.is_locked()
     }
 
-    /// Fails if the free space is below half of the safety margin that ordinary log entries must leave free.
+    /// Fails if the free space is below half of the *reserve*, the space that ordinary log entries must leave free.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check_free(self.account.floor(Priority::Entries) / 2)
     }
@@ -136,6 +138,7 @@ impl Space {
     pub fn measure(&self, unstored_bytes: u64) {
         self.account.set_unstored(unstored_bytes);
         self.account.measure();
+        // The disk counts as full until it accepts at least the log entries that may free space, such as deletions.
         if self.is_full() && self.account.admits(Priority::Freeing) && !self.lacks_inodes() {
             self.is_full.store(false, Ordering::Relaxed);
         }
@@ -207,6 +210,7 @@ impl Space {
     }
 }
 
+// `StoreError` wraps storage errors in the error type of fjall, the database library of earlier releases.
 impl From<fjall::Error> for StoreError {
     fn from(error: fjall::Error) -> Self {
         match error {

@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 
 use lsm_tree::{AbstractTree, AnyTree, Table};
 
-/// The syncs for a new manifest: the manifest, the directory, the file `current` before and after its rename, and the directory.
+/// The syncs for a new manifest: the manifest, the tree's directory, the file `current` (which names the newest manifest) before and
+/// after its rename, and the directory again.
 const MANIFEST: u64 = 5;
 /// The syncs for a new table: the file and its directory.
 const TABLE: u64 = 2;
@@ -23,12 +24,14 @@ pub(super) const OPENING: u64 = 1;
 
 /// The files of a tree whose syncs have already been counted.
 pub(super) struct CountedFiles {
+    /// The number of the newest manifest. Each new manifest takes the next number.
     manifest: u64,
     tables: BTreeSet<u64>,
     value_files: BTreeSet<u64>,
 }
 
 impl CountedFiles {
+    /// Lists the tree's current files, and treats them as counted.
     pub fn of(lsm: &AnyTree) -> Self {
         let version = lsm.current_version();
         Self {
@@ -38,7 +41,7 @@ impl CountedFiles {
         }
     }
 
-    /// Returns the number of syncs for the files that are new since the last call.
+    /// Returns the number of syncs for the files that are new since the last call, and marks those files as counted.
     pub fn advance(&mut self, lsm: &AnyTree) -> u64 {
         let previous = std::mem::replace(self, Self::of(lsm));
         let manifests = self.manifest.saturating_sub(previous.manifest);

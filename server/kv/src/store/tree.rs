@@ -1,7 +1,7 @@
 //! The on-disk LSM tree of one group, built on the `lsm_tree` crate ("the library").
 //!
-//! A tree is a directory with sorted *tables*, and with *value files* for long values. Each write or merge (an LSM compaction)
-//! creates a new *version* of the tree, whose *manifest* lists its files.
+//! A tree is a directory with sorted files, the *tables*, and with *value files* for long values. A *change* of the tree is a write or a
+//! merge (an LSM compaction). Each change creates a new *version* of the tree, whose *manifest* lists its files. `Store` owns the trees.
 //!
 //! A reader takes a [`View`], which pins the current version so that its files are not deleted. The library removes unreferenced
 //! files when it opens a tree, so a tree is closed only while no view exists.
@@ -35,27 +35,30 @@ use crate::rows::head::MAX_INLINE_BYTES;
 
 /// The file that marks a tree as deleted.
 const DELETED_MARKER: &str = "retired";
-/// The library's directories.
+/// The library's subdirectories for tables and for value files.
 pub(super) const TABLES: &str = "tables";
 pub(super) const VALUES: &str = "blobs";
 /// The extension of a directory that is being deleted.
 const TRASH: &str = "trash";
 /// The size of tables after a merge. A merge rewrites only the tables that overlap.
 pub(super) const TABLE_BYTES: u64 = 2 << 20;
-/// The size of value files. Each is synced when it is full, so no sync holds up the log for long.
+/// The size of value files. Each is synced when it is full, so no sync is large enough to delay the Raft log's syncs for long.
 pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
-/// The number of unmerged tables at which a merge is due. Each write of a batch adds such tables.
+/// The number of unmerged tables (those in level 0) at which a merge is due. Each write of a batch adds such tables.
 const MERGE_THRESHOLD: u8 = 12;
-/// The number of unmerged tables at which a write must merge first. A manifest holds at most 255.
+/// The number of unmerged tables at which a write must merge first. A manifest can list at most 255 of them.
 const MAX_UNMERGED_TABLES: usize = 100;
 
 /// The caches and counters that all trees share.
 pub(super) struct Caches {
     blocks: Arc<Cache>,
+    /// The open file descriptors of all trees.
     files: Arc<DescriptorTable>,
     /// The directories of deleted trees whose removal has failed for lack of file descriptors.
     trash: Mutex<Vec<PathBuf>>,
+    /// The health of the disk.
     pub device: Device,
+    /// The number of `fsync` calls, for the metrics.
     pub syncs: Counter,
 }
 
@@ -106,7 +109,7 @@ pub(super) struct Tree {
     group: GroupId,
     dir: PathBuf,
     caches: Arc<Caches>,
-    /// False if a crash came before the first manifest. Such a tree is empty, and is never opened.
+    /// Whether the first manifest is written. A tree that a crash has left without one is empty, and is never opened.
     is_created: AtomicBool,
     /// Whether the tree is marked as deleted.
     is_deleted: AtomicBool,
@@ -148,7 +151,7 @@ impl OpenTree {
         self.old_pins.iter().any(|pin| pin.strong_count() > 0)
     }
 
-    /// Whether the oldest version can be deleted.
+    /// Whether the oldest version has no views left, so that it can be deleted.
     fn has_unpinned_version(&self) -> bool {
         let oldest = self.old_pins.first();
         oldest.is_some_and(|pin| pin.strong_count() == 0)
@@ -218,7 +221,8 @@ impl Tree {
     pub fn mark_deleted(&self) -> Result<(), StoreError> {
         let marker_path = self.dir.join(DELETED_MARKER);
         let marked = match File::create(&marker_path) {
-            // A disk without a free inode cannot create the marker, but can rename an existing file to it.
+            // A disk without a free inode cannot create the marker, so an existing file is renamed to the marker's name instead. A
+            // shortage of file descriptors or memory is transient, so that error is returned.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
                 fs::rename(self.dir.join(manifest::CURRENT), marker_path)
             }
@@ -294,7 +298,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds this tree's path to an error. A persistent I/O error is converted into a report of damage to the group.
+    /// Adds this tree's path to an error. An I/O error that has persisted on a working disk becomes a damage error.
     pub fn classify_error(&self, error: impl Into<StoreError>) -> StoreError {
         let error = self
             .caches
@@ -313,16 +317,16 @@ impl Tree {
     }
 
     fn open(&self) -> lsm_tree::Result<OpenTree> {
-        let next = SequenceNumberCounter::default();
+        let next_seqno = SequenceNumberCounter::default();
         let visible = SequenceNumberCounter::default();
-        // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim`
+        // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim.rs`
         // rewrites them in steps instead.
         let values = KvSeparationOptions::default()
             .separation_threshold(u32::try_from(MAX_INLINE_BYTES).expect("a small number"))
             .file_target_size(VALUE_FILE_BYTES)
             .age_cutoff(0.0);
         // The keys are revisions, which rise with time, so a table's key range filters better than a Bloom filter.
-        let lsm = Config::new(&self.dir, next.clone(), visible.clone())
+        let lsm = Config::new(&self.dir, next_seqno.clone(), visible.clone())
             .use_cache(Arc::clone(&self.caches.blocks))
             .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
             .filter_policy(FilterPolicy::disabled())
@@ -333,7 +337,7 @@ impl Tree {
             .with_kv_separation(Some(values))
             .open()?;
         let first = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
-        next.set(first);
+        next_seqno.set(first);
         visible.set(first);
         self.caches.syncs.inc_by(syncs::OPENING);
         Ok(OpenTree {
@@ -352,6 +356,7 @@ impl Tree {
             return;
         };
         let mut state = self.state.lock();
+        // The tree itself holds one reference to the newest pin, and each view holds another.
         let has_no_views =
             |open: &mut OpenTree| Arc::strong_count(&open.pin) == 1 && !open.has_old_views();
         let Some(open) = state.open.take_if(has_no_views) else {
@@ -378,7 +383,7 @@ impl Tree {
 
     /// Runs `change` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
     ///
-    /// The caller holds `merging` or `writing`. `change` gets the tree and the oldest version that is still read.
+    /// The caller holds `merging` or `writing`. `change` gets the tree and the sequence number of the oldest version that is still read.
     pub(super) fn create_version<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
@@ -412,8 +417,11 @@ impl Tree {
         self.create_version(|_, _| Ok(()))
     }
 
-    /// Rolls back the manifest of a failed change. Otherwise: 1. the library makes a manifest current, but has no file descriptor
-    /// to sync it; 2. the next change overwrites that file, and fails too; 3. the file no longer matches its checksum.
+    /// After a failed change, makes the manifest of the version in memory the current one on disk again. This prevents the following:
+    ///
+    /// 1. The library makes a new manifest current, but fails because it has no file descriptor to sync it.
+    /// 2. The next change overwrites that manifest, and fails too.
+    /// 3. The current manifest no longer matches its checksum.
     fn roll_back_manifest(
         &self,
         lsm: &AnyTree,
@@ -424,9 +432,9 @@ impl Tree {
         }
         loop {
             // If a new version appears before the lock is taken, `number` is stale, and the loop reads it again.
-            let (seen, number) = (visible.get(), lsm.current_version().id());
+            let (seqno, number) = (visible.get(), lsm.current_version().id());
             let _versions = lsm.get_version_history_lock();
-            if visible.get() == seen {
+            if visible.get() == seqno {
                 return manifest::set_current(&self.dir, number)
                     .map_err(|error| self.classify_error(error));
             }
@@ -442,7 +450,7 @@ impl Tree {
         self.create_version(|lsm, _| ingest(lsm))
     }
 
-    /// Makes the newest version visible to new views. Returns the oldest version that is still read.
+    /// Makes the newest version visible to new views. Returns the sequence number of the oldest version that is still read.
     fn publish(&self, garbage_stats: GarbageStats) -> SeqNo {
         let mut state = self.state.lock();
         let deleted_bytes = state.garbage_stats.unwrap_or_default().deleted_bytes;
@@ -498,6 +506,7 @@ impl Tree {
             return false;
         };
         let open = state.open.as_ref();
+        // A tree is idle if its group's index of keys is not in memory (`is_loaded`), and no view reads its newest version.
         let is_idle = |open: &OpenTree| !is_loaded && Arc::strong_count(&open.pin) == 1;
         let garbage_stats = state.garbage_stats.unwrap_or_default();
         let can_delete_version = open.is_some_and(OpenTree::has_unpinned_version);
@@ -505,6 +514,7 @@ impl Tree {
         let has_old_views = open.is_some_and(OpenTree::has_old_views);
         let should_close = open.is_some_and(is_idle);
         let should_rewrite = garbage_stats.justifies_rewrite(effort);
+        // Closing and rewriting both have to wait until no view pins an old version.
         can_delete_version || is_merge_due || (!has_old_views && (should_close || should_rewrite))
     }
 
@@ -538,10 +548,10 @@ impl Tree {
         // Each step returns whether it has merged anything.
         let step = |lsm: &AnyTree, oldest_read_seqno| {
             let old_version = lsm.current_version();
-            // A merge rewrites the unmerged tables and the level below them, whose size is estimated here.
-            let base_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
+            // A merge rewrites the unmerged tables and the next level of the tree. That level's size is an estimate.
+            let next_level_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
             let bytes =
-                (old_version.l0().size() + base_bytes).min(self.garbage_stats().table_bytes);
+                (old_version.l0().size() + next_level_bytes).min(self.garbage_stats().table_bytes);
             let _reserved = space.reserve_for_rewrite(bytes);
             space.check_free(bytes)?;
             catch_panic(|| lsm.compact(strategy.clone(), oldest_read_seqno))?;
@@ -564,10 +574,10 @@ impl Tree {
         self.state.lock().garbage_stats.unwrap_or_default()
     }
 
-    /// Replaces the count of deleted bytes by the result of `count`.
-    pub(super) fn update_deleted_bytes(&self, count: impl FnOnce(u64) -> u64) {
+    /// Replaces the count of deleted bytes by the result of `update`, which gets the current count.
+    pub(super) fn update_deleted_bytes(&self, update: impl FnOnce(u64) -> u64) {
         if let Some(garbage_stats) = &mut self.state.lock().garbage_stats {
-            garbage_stats.deleted_bytes = count(garbage_stats.deleted_bytes);
+            garbage_stats.deleted_bytes = update(garbage_stats.deleted_bytes);
         }
     }
 }
@@ -578,7 +588,8 @@ impl Drop for Tree {
             return;
         }
         self.close();
-        // The rename comes first. Otherwise a crash could leave the directory without its deletion marker, as a live group.
+        // The directory is renamed before it is removed. Otherwise a crash during the removal could leave it without its deletion marker,
+        // and the next start would take it for a live group.
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {

@@ -29,13 +29,14 @@ pub(crate) struct View {
     pinned: Option<PinnedVersion>,
 }
 
-/// A pinned version of a tree. The fields must be dropped in this order, because the tree may be closed once the pin is gone.
+/// A pinned version of a tree. The order of the fields is their drop order, and must not change: `lsm` must be dropped before `pin`,
+/// because the tree may be closed once the pin is gone.
 struct PinnedVersion {
     /// The LSM library's handle, which performs the reads.
     lsm: AnyTree,
     /// The version's sequence number. The tree keeps the version's files while this reference exists.
     pin: Arc<SeqNo>,
-    /// The owner of the files. Each read runs through it, so that it can detect a failing disk.
+    /// The owner of the files. Each read runs through `Tree::read`, which detects a failing disk.
     tree: Arc<Tree>,
 }
 
@@ -92,13 +93,14 @@ impl View {
         self.get(&key::SUMMARY)?.map(decode).transpose()
     }
 
-    /// Returns the last logged ages of the group's leases, or `None` if their row is missing or damaged.
+    /// Returns the *lease checkpoint*: the time since each lease's last renewal, as the leader last recorded it in the Raft log. Returns
+    /// `None` if its row is missing or damaged.
     pub fn lease_checkpoint(&self) -> Result<Option<LeaseCheckpoint>, StoreError> {
         let row = self.get(&key::LEASE_CHECKPOINT)?;
         Ok(row.and_then(|row| LeaseCheckpoint::from_row(&row)))
     }
 
-    /// Returns the rows for leases, users, roles, the group's name, alarms and options, in key order.
+    /// Returns the keys and values of the *settings*, in key order. They are the leases, users, roles, alarms, options and the name.
     pub fn settings(&self) -> impl Iterator<Item = Result<(Vec<u8>, Bytes), StoreError>> {
         // The settings end where the row of the lease checkpoint begins.
         let rows = self.scan(&settings_start(), &key::LEASE_CHECKPOINT, |_| true);

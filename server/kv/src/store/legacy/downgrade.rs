@@ -1,4 +1,4 @@
-//! Converts a store back to the format of release 0.1.1, for a downgrade.
+//! Converts a store back to the format of release 0.1.1. The command `multiraft store downgrade` calls this on a stopped node.
 //!
 //! The current format has one LSM tree for each group. The old format has one database for all groups. That database is built in a
 //! temporary directory, and then moved into place.
@@ -18,12 +18,13 @@ use crate::rows::{Revision, RowKind, Setting, revision_key};
 use crate::store::format::{self, Format};
 use crate::store::{GROUPS, Store, damaged_row, sync_dir};
 
+/// The size of the store's block cache during the conversion.
 const CACHE_BYTES: u64 = 8 << 20;
 
 /// Converts the store in `dir` to the format of release 0.1.1. The store must not be open.
 ///
-/// Returns the number of converted groups, or `None` if the store already has that format. A call that fails or is killed leaves
-/// the store as it was.
+/// Returns the number of converted groups, or `None` if the store already has that format. One rename commits the conversion,
+/// and a call that fails or is killed before it leaves the store as it was.
 pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
     match format::read(dir)? {
         Format::Current => {} // only this format needs converting
@@ -39,7 +40,7 @@ pub fn downgrade(dir: &Path) -> Result<Option<usize>, StoreError> {
         // Clears away any earlier database of the old format.
         remove_files(dir)?;
         move_files(&work_dir, dir)?;
-        // This rename of the format marker commits the downgrade.
+        // This rename of the version file commits the downgrade.
         fs::rename(work_dir.join(format::FILE), dir.join(format::FILE))?;
         sync_dir(dir)?;
         // The trees are moved before they are deleted, so that a crash leaves no partly deleted tree under its real name.
@@ -61,13 +62,13 @@ fn copy_all(store: &Store, work_dir: &Path) -> Result<usize, StoreError> {
     let mut settings = legacy.settings.start_ingestion()?;
     for &group in &groups {
         let view = store.view(group)?;
-        // The summary row has the group's applied index and revisions. `EMPTIED` is the old format's marker for a group without it.
+        // The summary row has the group's applied index and revisions. The old format marks a group without that row as `EMPTIED`.
         let state = view.summary()?.map(|summary| summary.state.encode());
         states.write(row_key(group, &[]), state.unwrap_or(vec![EMPTIED]))?;
         for row in view.heads(Revision::default()) {
             let (revision, head) = row?;
             let key = row_key(group, &revision_key(revision));
-            // A head is the row of a change without its long value. Both formats store such a value in a row of its own.
+            // Both formats store a change (a put or a deletion) in a *head* row, and its value in a second row if that value is long.
             if has_separate_value(&head) {
                 let change = view.read_whole_change(revision, head.clone())?;
                 let (_, value) = split_change(change.row()).ok_or_else(|| damaged(group))?;

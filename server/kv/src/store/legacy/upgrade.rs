@@ -1,4 +1,4 @@
-//! Migrates an earlier release's store to the current format, one group at a time.
+//! Migrates an earlier release's store to the current format, one group at a time. `Store::open` calls this when the node starts.
 //!
 //! The old store is one database for all groups. The new store has one LSM tree for each group.
 //!
@@ -18,18 +18,20 @@ use crate::rows::head::{Head, has_separate_value, join_change};
 use crate::rows::{GroupState, RowKind, Summary, revision_of};
 use crate::store::{Batch, Store, damaged_row, format};
 
+/// The minimum time between two log lines about the progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(5);
 /// The disk space of an empty tree's files and directories.
 const TREE_BYTES: u64 = 32 << 10;
 /// An upper bound for the disk space of a row's key and index entries.
 const ROW_BYTES: u64 = 128;
 
-/// The state of a group according to its row in the old database's keyspace `groups`.
+/// The state of a group according to its row in the old database's keyspace (table) `groups`.
 #[derive(Clone, Copy)]
-enum Row {
+enum GroupRow {
     Present(GroupState),
     /// The group's state was being replaced, so there is nothing to copy.
     Emptied,
+    /// The row does not decode.
     Damaged,
 }
 
@@ -74,7 +76,7 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
 }
 
 /// Lists the groups of the old database, except those that were being removed.
-fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
+fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, GroupRow)>, StoreError> {
     let mut groups = Vec::new();
     for row in legacy.groups.iter() {
         let (key, value) = row.into_inner()?;
@@ -83,8 +85,8 @@ fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
         };
         let row = match *value {
             [REMOVING] => continue,
-            [RESTORING | EMPTIED] => Row::Emptied,
-            _ => GroupState::decode(&value).map_or(Row::Damaged, Row::Present),
+            [RESTORING | EMPTIED] => GroupRow::Emptied,
+            _ => GroupState::decode(&value).map_or(GroupRow::Damaged, GroupRow::Present),
         };
         groups.push((GroupId(u32::from_be_bytes(id)), row));
     }
@@ -92,18 +94,18 @@ fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, Row)>, StoreError> {
 }
 
 /// Whether an earlier, interrupted migration has already copied this group.
-fn is_copied(store: &Store, group: GroupId, row: Row) -> bool {
+fn is_copied(store: &Store, group: GroupId, row: GroupRow) -> bool {
     // The summary is the row with a group's applied index, revisions, checksums and totals.
     let found = store.view(group).and_then(|view| view.summary());
     store.close(group);
-    matches!((row, found), (Row::Present(state), Ok(Some(found))) if found.state == state)
+    matches!((row, found), (GroupRow::Present(state), Ok(Some(found))) if found.state == state)
 }
 
 /// Fails before anything is written if the copies may not fit.
 fn check_free_space(
     store: &Store,
     legacy: &Legacy,
-    uncopied: &[(GroupId, Row)],
+    uncopied: &[(GroupId, GroupRow)],
 ) -> Result<(), StoreError> {
     let free = store.space.free_bytes();
     let mut needed = TREE_BYTES * uncopied.len() as u64;
@@ -115,7 +117,8 @@ fn check_free_space(
     {
         return Ok(());
     }
-    // The old files may be mostly garbage, so only the live rows count. A row's `Head` gives the size of its change.
+    // The old files may be mostly garbage, so only the live rows count. Each row of `revisions` holds one change (a put or a
+    // deletion). Its decoded `Head` gives the change's whole size, including a long value that is stored separately.
     for (group, _) in uncopied {
         let rows = legacy.revisions.prefix(row_key(*group, &[]));
         let rows = rows.map_while(|row| Head::decode(&row.value().ok()?.to_vec().into()));
@@ -137,20 +140,22 @@ fn no_space_error(dir: &Path, needed: u64, free: u64) -> StoreError {
     io::Error::new(io::ErrorKind::StorageFull, advice).into()
 }
 
-fn copy(store: &Store, legacy: &Legacy, group: GroupId, row: Row) -> Result<(), StoreError> {
+/// Copies one group into a new, empty tree.
+fn copy(store: &Store, legacy: &Legacy, group: GroupId, row: GroupRow) -> Result<(), StoreError> {
     store.clear(group)?;
     match row {
-        Row::Present(state) => {
+        GroupRow::Present(state) => {
             store.write(group, 0, |batch| copy_rows(legacy, group, state, batch))
         }
-        Row::Emptied => Ok(()),
-        Row::Damaged => Err(StoreError::Damaged {
+        GroupRow::Emptied => Ok(()),
+        GroupRow::Damaged => Err(StoreError::Damaged {
             group,
             keyspace: "groups",
         }),
     }
 }
 
+/// Validates a group's old rows and adds them to the batch, followed by the group's summary row.
 fn copy_rows(
     legacy: &Legacy,
     group: GroupId,
@@ -159,7 +164,7 @@ fn copy_rows(
 ) -> Result<(), StoreError> {
     let prefix = row_key(group, &[]);
     let mut summary = Summary::without_rows(state);
-    let mut last = None;
+    let mut last_revision = None;
     for (kind, keyspace) in RowKind::ALL
         .into_iter()
         .zip([&legacy.revisions, &legacy.settings])
@@ -178,13 +183,13 @@ fn copy_rows(
                 return Err(damaged());
             }
             if kind == RowKind::Revision {
-                last = revision_of(key);
+                last_revision = revision_of(key);
             }
             batch.put_row(kind, key, &value, &mut summary)?;
         }
     }
     // In the old format, a power failure could lose a group's newest changes but keep its state row.
-    if !state.matches_last_change(last) {
+    if !state.matches_last_change(last_revision) {
         return Err(damaged_row(group, RowKind::Revision));
     }
     batch.put_summary(summary)
