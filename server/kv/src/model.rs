@@ -1,4 +1,4 @@
-//! A reference model of etcd's store, with one map for each revision. Tests compare the real state machine against it.
+//! A reference model of etcd's store, with a full copy of the keys for each revision. Tests compare the real state machine against it.
 #![allow(clippy::unwrap_used, reason = "for tests only")]
 
 use std::collections::BTreeMap;
@@ -28,6 +28,7 @@ pub type Keys = BTreeMap<Bytes, KeyValue>;
 pub struct Model {
     /// The keys of each revision. Revision `n` is at position `n - 1`.
     revisions: Vec<Keys>,
+    /// The first readable revision, or 0 before the first compaction.
     compacted: i64,
     /// The leases by id. Each value is the TTL, and the log index of the last renewal.
     leases: BTreeMap<i64, (i64, u64)>,
@@ -60,12 +61,12 @@ impl Model {
         &self.revisions[usize::try_from(revision - 1).unwrap()]
     }
 
-    /// Adds a revision in which no key changes. It stands for a write to keys that the model does not track.
+    /// Skips one revision: adds a revision in which no key changes. It stands for a write to keys that the model does not track.
     pub fn pass(&mut self) {
         self.revisions.push(self.revisions.last().unwrap().clone());
     }
 
-    /// Returns each lease with its attached keys.
+    /// Returns the id of each lease with its attached keys.
     pub fn leases(&self) -> Vec<(i64, Vec<Bytes>)> {
         let ids = self.leases.keys();
         ids.map(|&id| (id, self.keys_of_lease(id))).collect()
@@ -117,6 +118,7 @@ impl Model {
                 unreachable!("the model has no other members")
             }
         };
+        // A request creates a revision only if it has changed a key.
         let keys = draft.is_changed.then_some(draft.keys);
         self.revisions.extend(keys);
         Ok(response)
@@ -199,6 +201,7 @@ struct Draft<'a> {
     /// The store as it was before the request.
     base: &'a Model,
     keys: Keys,
+    /// Whether the request has put or deleted a key so far.
     is_changed: bool,
     term: u64,
 }
@@ -296,20 +299,20 @@ impl Draft<'_> {
     fn put(&mut self, request: &PutRequest) -> PutResponse {
         self.is_changed = true;
         let previous = self.keys.get(&request.key).cloned();
-        let kept = previous.clone().unwrap_or_default();
+        let old = previous.clone().unwrap_or_default();
         let revision = self.revision();
         let kv = KeyValue {
             key: request.key.clone(),
             value: if request.ignore_value {
-                kept.value
+                old.value
             } else {
                 request.value.clone()
             },
             create_revision: previous.as_ref().map_or(revision, |kv| kv.create_revision),
             mod_revision: revision,
-            version: kept.version + 1,
+            version: old.version + 1,
             lease: if request.ignore_lease {
-                kept.lease
+                old.lease
             } else {
                 request.lease
             },
@@ -368,33 +371,33 @@ impl Draft<'_> {
 
 /// Returns the keys of an etcd range. An empty `end` selects only `key`, and a single zero byte selects all keys from `key` on.
 fn keys_in_range(keys: &Keys, key: &Bytes, end: &Bytes) -> Vec<KeyValue> {
-    let inside = |k: &Bytes| match end.as_ref() {
+    let is_in_range = |k: &Bytes| match end.as_ref() {
         [] => k == key,
         [0] => k >= key,
         _ => k >= key && k < end,
     };
-    let found = keys.values().filter(|kv| inside(&kv.key));
+    let found = keys.values().filter(|kv| is_in_range(&kv.key));
     found.cloned().collect()
 }
 
 /// Evaluates a comparison. Its `target` must match its `target_union`.
 fn comparison_holds(keys: &Keys, compare: &Compare) -> bool {
     let mut kvs = keys_in_range(keys, &compare.key, &compare.range_end);
-    let wanted = compare.target_union.as_ref().unwrap();
+    let operand = compare.target_union.as_ref().unwrap();
     // As in etcd, a missing key fails every comparison of values, and has 0 in all other fields.
     if kvs.is_empty() {
-        if matches!(wanted, TargetUnion::Value(_)) {
+        if matches!(operand, TargetUnion::Value(_)) {
             return false;
         }
         kvs.push(KeyValue::default());
     }
     kvs.iter().all(|kv| {
-        let order = match wanted {
-            TargetUnion::Version(wanted) => kv.version.cmp(wanted),
-            TargetUnion::CreateRevision(wanted) => kv.create_revision.cmp(wanted),
-            TargetUnion::ModRevision(wanted) => kv.mod_revision.cmp(wanted),
-            TargetUnion::Value(wanted) => kv.value.cmp(wanted),
-            TargetUnion::Lease(wanted) => kv.lease.cmp(wanted),
+        let order = match operand {
+            TargetUnion::Version(operand) => kv.version.cmp(operand),
+            TargetUnion::CreateRevision(operand) => kv.create_revision.cmp(operand),
+            TargetUnion::ModRevision(operand) => kv.mod_revision.cmp(operand),
+            TargetUnion::Value(operand) => kv.value.cmp(operand),
+            TargetUnion::Lease(operand) => kv.lease.cmp(operand),
         };
         match CompareResult::try_from(compare.result).unwrap() {
             CompareResult::Equal => order.is_eq(),

@@ -1,5 +1,5 @@
-//! A set of keys, represented as a union of key ranges. It holds the keys that a user may read or write, and the keys that a
-//! transaction deletes.
+//! A set of keys, represented as a union of key ranges. Access control uses it for the keys that a user may read or write, and request
+//! validation for the keys that a transaction deletes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -33,6 +33,7 @@ impl Ranges {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return;
         }
+        // If an earlier range reaches `start`, the new range is extended back to that range's start.
         if let Some((earlier_start, other_end)) = self.last_range_starting_by(&start)
             && other_end
                 .as_ref()
@@ -40,6 +41,7 @@ impl Ranges {
         {
             start = earlier_start.clone();
         }
+        // Each range that starts within the new range, or at its end, is absorbed. The later of the two ends is kept.
         while let Some((next, _)) = self.0.range(start.clone()..).next()
             && end.as_ref().is_none_or(|end| next <= end)
         {
@@ -54,11 +56,11 @@ impl Ranges {
     /// after `key`, only `key` is checked.
     pub fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
         match (range_end, self.last_range_starting_by(key)) {
-            // No range starts early enough, or the request is unbounded and the range is not.
+            // No range of the set starts at or before `key`, or the request has no upper bound while the set's range has one.
             (_, None) | ([0], Some((_, Some(_)))) => false,
-            // The range is unbounded.
+            // The set's range has no upper bound.
             (_, Some((_, None))) => true,
-            (wanted, Some((_, Some(end)))) => key < &**end && wanted <= &**end,
+            (request_end, Some((_, Some(end)))) => key < &**end && request_end <= &**end,
         }
     }
 
@@ -80,8 +82,8 @@ mod tests {
             ("b", "d"),
             ("x", ""),
             ("f", "h"),
-            ("m", "m"), // has no key
-            ("h", "k"), // touches the one before
+            ("m", "m"), // is empty
+            ("h", "k"), // touches the previous range
             ("c", "g"), // fills the gap
             ("x\0", "y"),
             ("z", "\0"),

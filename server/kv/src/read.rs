@@ -1,4 +1,5 @@
-//! Range reads at any revision, with etcd's semantics (`server/etcdserver/txn/range.go`).
+//! Executes range reads at any revision, with etcd's semantics (`server/etcdserver/txn/range.go`). Both standalone ranges and the ranges
+//! inside transactions use this module.
 //!
 //! A group's *index* is an in-memory map from each key to the revisions of its changes (puts and deletions).
 //!
@@ -35,8 +36,8 @@ pub(crate) fn revision_of(
     }
 }
 
-/// The remaining memory for a response. A response that exceeds it is omitted entirely. The limit exists because every replica
-/// holds the responses to a whole batch of entries in memory at once.
+/// The remaining memory for a response, in bytes, or `None` once it is exceeded. A response that exceeds it is omitted entirely. The
+/// limit exists because every replica holds the responses to a whole batch of entries in memory at once.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResponseBudget(Option<usize>);
 
@@ -73,7 +74,7 @@ pub(crate) struct FoundKeys {
     next: Option<Box<[u8]>>,
 }
 
-/// The visible change of a key: in memory, or still to be fetched.
+/// A key's newest change as of the read's revision. It is either in memory, or still to be fetched from the store.
 enum VisibleChange {
     InMemory(Arc<Change>),
     /// The revision of a stored change, and the size of its row.
@@ -112,7 +113,7 @@ impl FoundKeys {
             _ if request.count_only => 0,
             // If the keys are sorted after fetching, one extra key shows whether the response must set `more`.
             Ok(limit) if limit > 0 && !needs_all_keys(request) => {
-                limit.saturating_add(usize::from(needs_values(request)))
+                limit.saturating_add(usize::from(needs_fetched_fields(request)))
             }
             Ok(_) | Err(_) => usize::MAX,
         };
@@ -154,7 +155,7 @@ impl FoundKeys {
     }
 
     /// Returns a lower bound for the response's size, so that an oversized read can be cancelled before it fetches anything.
-    /// The bound is zero if the index does not determine the size.
+    /// The bound is zero if the response may omit keys or values, because the index then cannot predict its size.
     pub fn min_bytes(&self, request: &RangeRequest) -> usize {
         if request.keys_only || may_omit_keys(request) {
             return 0;
@@ -281,14 +282,14 @@ impl FoundKeys {
     ) -> Result<Option<RangeResponse>, StoreError> {
         let drops_values = request.keys_only && request.sort_target != SortTarget::Value as i32;
         let mut found = self.changes;
-        if !needs_values(request) {
+        if !needs_fetched_fields(request) {
             // The order is by key, so the keys beyond the limit need not be fetched.
             if descends(request) {
                 found.reverse();
             }
             truncate_to_limit(&mut found, request.limit);
         }
-        // A sorted response keeps only the keys that sort first, plus one that shows whether it must set `more`.
+        // With a limit, only the first `limit` keys in sort order are kept. One extra key shows whether the response must set `more`.
         let max_sorted_keys = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -307,7 +308,7 @@ impl FoundKeys {
                 if drops_values {
                     drop_value(&mut kv);
                 }
-                // Memory that was freed by dropping keys is reused first, and does not count as growth.
+                // The keys that the sort below has dropped have freed memory. A new key counts as growth only beyond those bytes.
                 added_bytes = size(&kv).saturating_sub(freed_bytes);
                 freed_bytes -= size(&kv) - added_bytes;
                 kvs.push(kv);
@@ -325,7 +326,7 @@ impl FoundKeys {
             }
         }
         let mut more = !request.count_only && request.limit > 0 && self.count > request.limit;
-        if needs_values(request) {
+        if needs_fetched_fields(request) {
             sort(&mut kvs, request);
             more = truncate_to_limit(&mut kvs, request.limit);
         }
@@ -343,11 +344,12 @@ impl FoundKeys {
     }
 }
 
+/// Returns the memory that a key and its value take in a response, in bytes.
 fn size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
-/// Removes the value. The key is copied, because it would otherwise keep the allocation that it shares with the value alive.
+/// Removes the value. The key and the value share one allocation, so the key is copied to let that allocation be freed.
 fn drop_value(kv: &mut KeyValue) {
     (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
 }
@@ -357,22 +359,22 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
     !(request.range_end.is_empty()
         || request.count_only
         || descends(request)
-        || needs_values(request))
+        || needs_fetched_fields(request))
 }
 
 /// Whether a request reads the value of every key in its range, regardless of its limit.
 pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
-    needs_all_keys(request) && needs_values(request)
+    needs_all_keys(request) && needs_fetched_fields(request)
 }
 
 /// Whether the response may omit some of the keys that were found in the index.
 fn may_omit_keys(request: &RangeRequest) -> bool {
     has_filters(request)
-        || (request.limit > 0 && (needs_all_keys(request) || needs_values(request)))
+        || (request.limit > 0 && (needs_all_keys(request) || needs_fetched_fields(request)))
 }
 
-/// Whether all keys must be collected before the limit applies. If a request has a sort target but no sort order, etcd applies
-/// the limit first and sorts afterwards.
+/// Whether all keys must be collected before the limit applies. A sort target without a sort order does not need them, because etcd
+/// then applies the limit first and sorts afterwards.
 fn needs_all_keys(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;
@@ -380,7 +382,7 @@ fn needs_all_keys(request: &RangeRequest) -> bool {
 }
 
 /// Whether a request filters or sorts by fields that are only known after fetching the changes.
-fn needs_values(request: &RangeRequest) -> bool {
+fn needs_fetched_fields(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     !request.count_only && (has_filters(request) || !is_by_key)
 }
@@ -414,22 +416,23 @@ fn matches_filters(kv: &KeyValue, request: &RangeRequest) -> bool {
 
 /// Sorts by the request's target. Ties stay in ascending key order, in both directions.
 fn sort(kvs: &mut [KeyValue], request: &RangeRequest) {
-    let number = |kv: &KeyValue| match SortTarget::try_from(request.sort_target) {
+    let sort_key = |kv: &KeyValue| match SortTarget::try_from(request.sort_target) {
         Ok(SortTarget::Version) => kv.version,
         Ok(SortTarget::Create) => kv.create_revision,
         Ok(SortTarget::Mod) => kv.mod_revision,
         Ok(SortTarget::Key | SortTarget::Value) | Err(_) => 0,
     };
     match (SortTarget::try_from(request.sort_target), descends(request)) {
-        (Ok(SortTarget::Key), false) => {} // they come sorted by key
+        (Ok(SortTarget::Key), false) => {} // the index has listed the keys in this order
         (Ok(SortTarget::Key), true) => kvs.sort_by(|a, b| b.key.cmp(&a.key)),
         (Ok(SortTarget::Value), false) => kvs.sort_by(|a, b| a.value.cmp(&b.value)),
         (Ok(SortTarget::Value), true) => kvs.sort_by(|a, b| b.value.cmp(&a.value)),
-        (_, false) => kvs.sort_by_key(number),
-        (_, true) => kvs.sort_by_key(|kv| Reverse(number(kv))),
+        (_, false) => kvs.sort_by_key(sort_key),
+        (_, true) => kvs.sort_by_key(|kv| Reverse(sort_key(kv))),
     }
 }
 
+/// Whether a request asks for descending order.
 pub(crate) fn descends(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::Descend as i32
 }

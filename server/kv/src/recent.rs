@@ -1,4 +1,4 @@
-//! An in-memory queue of a group's newest changes.
+//! An in-memory queue of a group's newest changes (puts and deletions of keys). Watchers, reads and writes to the store all use it.
 //!
 //! The queue has every *unstored* change, which is one that is not yet written to the on-disk store. It also keeps some stored
 //! changes, so that watchers need not read the disk. Each change is queued with its key's previous value. A periodic pass frees
@@ -82,13 +82,14 @@ impl Recent {
         newest.is_some_and(|newest| newest.change.revision > self.newest_at_release[0])
     }
 
-    /// Frees the previous values that watchers no longer need. The scheduler calls this periodically. A call frees only values
+    /// Frees the previous values that watchers no longer need. A background thread calls this periodically. A call frees only values
     /// that were already queued at the preceding call, so watchers have a full period to send them.
     pub fn release_previous_values(&mut self) {
         let count_up_to = |revision| {
             self.changes
                 .partition_point(|item| item.change.revision <= revision)
         };
+        // The preceding call has freed the values up to the first revision. This call frees those up to the second.
         let [already_released, now_due] = self.newest_at_release;
         let (first, end) = (count_up_to(already_released), count_up_to(now_due));
         for (position, item) in (first..).zip(self.changes.range_mut(first..end)) {
@@ -103,6 +104,7 @@ impl Recent {
         self.newest_at_release = [now_due, newest.unwrap_or(now_due)];
     }
 
+    /// Returns the change at this revision, if it is in the queue.
     pub fn get(&self, revision: Revision) -> Option<&Arc<Change>> {
         Some(&self.find(revision)?.change)
     }
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn previous_values_are_dropped_at_the_second_aging() {
+    fn previous_values_are_freed_by_the_second_release() {
         let mut recent = Recent::starting_after(1);
         let at = |main| Revision { main, sub: 0 };
         recent.push(change(2), Some(change(1)));

@@ -1,29 +1,31 @@
 //! The format in which a group's state is stored, as rows of a sorted key-value store.
 //!
-//! There are two main kinds of rows. A row of `revisions` holds one change of a key. The rows of `settings` hold the other
-//! replicated state, such as leases and users. The first byte of a row's key gives its kind:
+//! There are two main kinds of rows, named `revisions` and `settings`. A row of `revisions` holds one *change*: a put or a deletion of
+//! a key. The rows of `settings` hold the other replicated state, such as leases and users. A *long* change, one above 1 KiB, is split
+//! into two rows. The first byte of a row's key gives its kind:
 //!
 //! ```text
 //! key (big endian: sorted)    value (little endian)
 //! 1, main u64, sub u32, 0     a change: kind u8, previous main u64, sub u32, KeyValue
 //!                             or kind u8 = 3: a long change without its value (`head`)
 //! 1, main u64, sub u32, 1     the value of a long change
-//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the name, 6 alarms,
-//!                             7 the options
+//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the group's name,
+//!                             6 CORRUPT alarms, 7 the options
 //! 3                           the last logged ages of the leases
 //! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64,
 //!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
 //! 5                           the bytes of deleted changes, for garbage collection: u64
 //! ```
-//! `main` and `sub` are the two parts of a [`Revision`].
+//! `main` and `sub` are the two parts of a [`Revision`]. The fields of `Summary` explain the summary row. A lease's *age* is the time
+//! since its last renewal.
 //!
 //! A group's history has one row for each change, in revision order. Each row points to the previous change of the same key, or
-//! to zero if there is none. A deletion is a tombstone of kind 2. The current state of a key is not stored separately: the
-//! in-memory index is built from these rows (`load`).
+//! to zero if there is none. A change's own `kind` byte is 1 for a put, and 2 for a deletion (a tombstone). The current state of a key
+//! is not stored separately: `group/load.rs` builds the in-memory index of keys from these rows.
 //!
 //! The functions in this file take and return row keys without their first byte. The submodule `key` adds that byte.
 //!
-//! A snapshot carries whole changes and settings in this encoding, so any change to it also needs a new version in `snapshot.rs`.
+//! A snapshot carries whole changes and settings in this encoding, so a new encoding also needs a new version in `snapshot.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::MAX_BLOCK_BYTES;
@@ -94,9 +96,11 @@ impl GroupState {
         self.revision >= FIRST_REVISION && (0..=self.revision).contains(&self.compacted)
     }
 
-    /// Whether `last`, the newest stored change, is consistent with this state. It must have the state's revision, because
-    /// compaction never removes the newest change. The exception is a state imported from an etcd backup whose revision `etcdutl`
-    /// has raised. That revision has no change, and is marked as compacted.
+    /// Whether `last`, the revision of the newest stored change, is consistent with this state.
+    ///
+    /// `last` must be the state's revision, because compaction never removes the newest change. One exception is a group without any
+    /// change. The other is a state imported from an etcd backup whose revision `etcdutl` has raised. That revision has no change, and
+    /// is marked as compacted.
     pub fn matches_last_change(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
@@ -198,7 +202,8 @@ pub(crate) fn encode_change(previous: Revision, kv: &KeyValue) -> Bytes {
     bytes.freeze()
 }
 
-/// Decodes a row of `revisions`. The key and the value are slices of `bytes`, not copies.
+/// Decodes a row of `revisions` into the revision of the key's previous change, and the key's new state. The key and the value are
+/// slices of `bytes`, not copies.
 pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
     let previous = Revision {
         main: i64_at(bytes, 1)?,
@@ -239,8 +244,8 @@ impl RowKind {
     /// All kinds, in the order in which a snapshot has them.
     pub const ALL: [Self; 2] = [Self::Revision, Self::Setting];
 
-    /// Whether a row decodes, and is consistent with a group whose newest revision is `newest`. The previous change that it
-    /// points to is not looked up.
+    /// Whether a row decodes, and is consistent with a group whose newest revision is `newest`. The check does not look up the
+    /// previous change that the row points to.
     pub fn is_valid(self, key: &[u8], value: &[u8], newest: i64) -> bool {
         match self {
             Self::Revision => revision_of(key).is_some_and(|revision| {
@@ -263,14 +268,14 @@ const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
 /// The kind of a CORRUPT alarm. The row's key has the member id, and its value is empty.
 const SETTING_CORRUPT: u8 = 6;
-/// The kind of the options row. Releases before 0.1.2 do not know it, so it exists only in a group that has applied a command of
-/// the newer format 2.
+/// The kind of the options row. Releases before 0.1.2 cannot read this row. It therefore exists only in a group that has applied a
+/// command of format 2 (see `command.rs`), which those releases cannot apply either.
 const SETTING_OPTIONS: u8 = 7;
 
 /// A row of `settings`, which hold all of a group's replicated state other than its keys.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Setting {
-    /// A lease, with its TTL in seconds and the index of its last renewal.
+    /// A lease, with its TTL in seconds and the log index of its last renewal.
     Lease {
         id: i64,
         ttl: i64,
@@ -278,7 +283,7 @@ pub(crate) enum Setting {
     },
     /// The group's name.
     Name(String),
-    /// A row of the access rules: a user, a role, or their revision together with whether authentication is enabled.
+    /// A row of the access rules: a user, a role, or the row with etcd's auth revision and the flag that enables authentication.
     Auth(AuthRow),
     /// The id of a member for which etcd's CORRUPT alarm is raised.
     Corrupt(u64),
@@ -479,7 +484,7 @@ mod tests {
             assert_eq!(GroupState::decode(bytes), None, "{bytes:?}");
             assert_eq!(decode_change(&Bytes::from_static(bytes)), None, "{bytes:?}");
         }
-        // These rows have a kind that contradicts the version, and an empty key.
+        // The first row has a kind that contradicts its version. The second has an empty key.
         let mut row = encode_change(Revision::default(), &kv(0, 8)).to_vec();
         row[0] = KIND_PUT;
         assert_eq!(decode_change(&row.into()), None);
@@ -510,7 +515,7 @@ mod tests {
             (&key(7, 0)[..], &row(7)[..], true),
             (&key(7, 0)[1..], &row(7), false),
             (&key(8, 0), &row(8), false), // newer than the group
-            (&key(6, 5), &row(7), false), // another revision
+            (&key(6, 5), &row(7), false), // the key and the value have different revisions
             (&key(6, 5), &row(6), true),
             (&key(6, 4), &row(6), false), // points to itself
             (&key(7, 0), &row(7)[..12], false),

@@ -1,7 +1,8 @@
 //! The in-memory copy of a group's settings: its leases, users, roles, name, alarms and options, encoded as rows of the store.
 //!
-//! A changed row is *unstored* until the next checkpoint writes it to the on-disk store. Each change also updates the sum of the
-//! rows' hashes. That sum is a part of the group's *digest*, the checksum of its whole state.
+//! Applying a log entry changes these rows. A changed row is *unstored* until the next *checkpoint*, which writes the group's changes to
+//! the on-disk store. Each change also updates the sum of the rows' hashes. That sum is a part of the group's *digest*, the checksum of
+//! its whole state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use super::digest::Sum;
 /// Encoded rows by key.
 pub(crate) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A group's settings rows, with their digest sum and the changes that await a checkpoint.
+/// A group's settings rows, the sum of their hashes, and the keys of the unstored rows.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     rows: Rows,
@@ -50,7 +51,7 @@ impl Settings {
         self.unstored.insert(key);
     }
 
-    /// Takes the rows that the next checkpoint must write. A value of `None` deletes its row.
+    /// Returns the key and value of each unstored row for a checkpoint, and marks the rows as stored. A value of `None` deletes its row.
     pub fn take_unstored(&mut self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         let with_value = |key: Vec<u8>| {
             let value = self.rows.get(&key).cloned();

@@ -1,5 +1,8 @@
-//! The snapshot format of a group's state, with its writer and reader. The engine sends such a snapshot to a follower that is too
-//! far behind for the log. The encoding of each row is defined in `rows`.
+//! The snapshot format of a group's state, with its writer and reader. The Raft engine sends such a snapshot to a follower that is too
+//! far behind for the log.
+//!
+//! A snapshot is a sequence of rows, whose encoding is defined in `rows`. A *revision row* holds one *change*: a put or a deletion of a
+//! key. The *settings rows* hold everything else: leases, users, roles, the name, alarms and options.
 //!
 //! ```text
 //! state   = header | row … | end                   one stream, integers little endian
@@ -12,11 +15,8 @@
 //!
 //! Invariants:
 //! - A snapshot has all readable history, so a read at an old revision gets the same response on every replica.
-//! - The reader detects a truncated stream by its missing end, independently of the enclosing file.
-//! - Neither side holds more than a few rows at once, and a length field allocates no memory before its bytes arrive.
-//!
-//! A *revision row* holds one change of a key. The *settings rows* hold everything else: leases, users, roles, the name, alarms and
-//! options.
+//! - The reader detects a truncated stream by its missing `end` record, independently of the enclosing file.
+//! - Neither side holds more than a few rows at once. The reader allocates memory as a row's bytes arrive, not by its stated length.
 //!
 //! The data is verified from end to end. The writer checks its rows against the group's *digest*, which is a sum of the hashes of
 //! its rows. The CRC-32 protects the stream in transit. The receiver sums the rows again, and checks the installed group against
@@ -53,30 +53,32 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// A point-in-time view of a group, which can be written while the group keeps applying entries.
 pub(crate) struct GroupView {
+    /// The group's rows in the on-disk store.
     view: View,
     group: GroupId,
     state: GroupState,
     /// The first revision that comes from `unstored` instead of the store.
-    end: Revision,
+    first_unstored: Revision,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
-    /// The changes that a compaction has removed from the index. The view, or `unstored`, may still have them.
+    /// The changes that a compaction has removed from the in-memory index of keys. `view` or `unstored` may still have them, but the
+    /// snapshot leaves them out.
     obsolete_changes: Vec<Revision>,
     /// The expected sum of the hashes of all changes, without those in `obsolete_changes`.
     sum: Sum,
     settings: Rows,
-    /// Replacements for stored changes that cannot be read. They are used only when a damaged store is salvaged.
+    /// Replacements for stored changes that cannot be read. Only the salvage of a damaged store (`backup/salvage.rs`) sets them.
     substitutes: BTreeMap<Revision, Arc<Change>>,
 }
 
 impl GroupView {
-    /// Captures a group's current state. The caller must have taken `view` under the same lock of the group.
+    /// Captures a group's current state. The caller must hold the group's lock from taking `view` until this call returns.
     pub fn new(view: View, group: &Group) -> Self {
         Self {
             view,
             group: group.id,
             state: group.state,
-            end: group.first_unstored(),
+            first_unstored: group.first_unstored(),
             unstored: group.recent.unstored().cloned().collect(),
             obsolete_changes: group
                 .obsolete_changes
@@ -89,9 +91,9 @@ impl GroupView {
         }
     }
 
-    /// Replaces an unreadable stored change by `change`, which has the same revision. `stored` is the checksum of the replaced row.
-    pub fn substitute(&mut self, change: Arc<Change>, stored: u32) {
-        self.sum -= Sum::of_change(change.revision, stored);
+    /// Replaces an unreadable stored change by `change`, which has the same revision. `old_checksum` belongs to the replaced row.
+    pub fn substitute(&mut self, change: Arc<Change>, old_checksum: u32) {
+        self.sum -= Sum::of_change(change.revision, old_checksum);
         self.sum += Sum::of_change(change.revision, checksum(change.row()));
         self.substitutes.insert(change.revision, change);
     }
@@ -108,12 +110,15 @@ impl GroupView {
 
     /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
-        // A head is a stored change whose value is left out if it is long.
-        let stored = self.view.heads_between(first, self.end).map(|row| {
-            let (revision, head) = row?;
-            let substitute = self.substitutes.get(&revision).cloned();
-            substitute.map_or_else(|| self.view.read_whole_change(revision, head), Ok)
-        });
+        // The store keeps a long value apart from the rest of its change, the *head*. `read_whole_change` joins the two.
+        let stored = self
+            .view
+            .heads_between(first, self.first_unstored)
+            .map(|row| {
+                let (revision, head) = row?;
+                let substitute = self.substitutes.get(&revision).cloned();
+                substitute.map_or_else(|| self.view.read_whole_change(revision, head), Ok)
+            });
         let unstored = self
             .unstored
             .iter()
@@ -130,11 +135,11 @@ impl GroupView {
         out.end_with(&self.settings)
     }
 
-    /// Passes the key and value of each revision row to `take`, in order. Fails at the end if the rows do not match the group's
+    /// Passes the key and value of each revision row to `visit`, in order. Fails at the end if the rows do not match the group's
     /// digest.
     pub fn each_change(
         &self,
-        mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
         let obsolete_changes: BTreeSet<&Revision> = self.obsolete_changes.iter().collect();
         let mut sum = Sum::default();
@@ -142,7 +147,7 @@ impl GroupView {
             let change = change?;
             if !obsolete_changes.contains(&change.revision) {
                 sum += Sum::of_change(change.revision, checksum(change.row()));
-                take(&revision_key(change.revision), change.row())?;
+                visit(&revision_key(change.revision), change.row())?;
             }
         }
         if sum != self.sum {
@@ -152,6 +157,7 @@ impl GroupView {
     }
 }
 
+/// Converts a store error into an I/O error. Damage becomes `InvalidData`.
 fn unreadable(error: StoreError) -> io::Error {
     let kind = if error.is_damage() {
         ErrorKind::InvalidData
@@ -189,7 +195,7 @@ impl<'a> Writer<'a> {
         write_row(&mut self.out, kind, key, value)
     }
 
-    /// Writes these settings rows, and then the end.
+    /// Writes these settings rows, and then the `end` record.
     pub fn end_with(mut self, settings: &Rows) -> io::Result<()> {
         for (key, value) in settings {
             self.put(RowKind::Setting, key, value)?;
@@ -197,7 +203,7 @@ impl<'a> Writer<'a> {
         self.end()
     }
 
-    /// Writes the end, after the last row.
+    /// Writes the `end` record, after the last row.
     pub fn end(mut self) -> io::Result<()> {
         write_end(&mut self.out, self.counts)?;
         self.out.inner.flush()
@@ -253,7 +259,7 @@ pub(crate) struct Reader<'a> {
     from: Checksummed<BufReader<&'a mut dyn SnapshotIn>>,
     state: GroupState,
     /// The kind of the previous row, for checking the order; `None` before the first row.
-    last: Option<RowKind>,
+    previous_kind: Option<RowKind>,
     key: Vec<u8>,
     value: Vec<u8>,
     /// The key of the previous row, for checking the order.
@@ -286,7 +292,7 @@ impl<'a> Reader<'a> {
         Ok(Self {
             from,
             state,
-            last: None,
+            previous_kind: None,
             key: Vec::new(),
             value: Vec::new(),
             previous_key: Vec::new(),
@@ -300,7 +306,7 @@ impl<'a> Reader<'a> {
         self.state
     }
 
-    /// Returns the next row. After the last row it verifies the end, checks that nothing follows, and returns `None`.
+    /// Returns the next row. After the last row it verifies the `end` record, checks that nothing follows, and returns `None`.
     pub fn next(&mut self) -> io::Result<Option<Row<'_>>> {
         let kind = loop {
             let [kind] = self.from.take_bytes()?;
@@ -311,21 +317,21 @@ impl<'a> Reader<'a> {
                 (KIND_END, _) => return self.check_end().map(|()| None),
                 _ => return Err(invalid("a kind of row that is not known")),
             }
-            // Only a row of kind 1 gets here. It is read and ignored.
+            // Only a row of kind 1, from a snapshot of version 1, gets here. It is read and ignored.
             self.take_row()?;
         };
         std::mem::swap(&mut self.key, &mut self.previous_key);
         self.take_row()?;
-        let is_sorted = self
-            .last
-            .is_none_or(|last| (last, self.previous_key.as_slice()) < (kind, self.key.as_slice()));
+        let is_sorted = self.previous_kind.is_none_or(|previous_kind| {
+            (previous_kind, self.previous_key.as_slice()) < (kind, self.key.as_slice())
+        });
         if !is_sorted {
             return Err(invalid("rows are not in order"));
         }
         if !kind.is_valid(&self.key, &self.value, self.state.revision) {
             return Err(invalid("a row does not decode"));
         }
-        self.last = Some(kind);
+        self.previous_kind = Some(kind);
         self.counts[kind as usize] += 1;
         Ok(Some(Row {
             kind,
@@ -334,6 +340,7 @@ impl<'a> Reader<'a> {
         }))
     }
 
+    /// Reads a row's key and value into `self.key` and `self.value`.
     fn take_row(&mut self) -> io::Result<()> {
         let key_bytes = self.take_length(MAX_ROW_KEY_BYTES)?;
         let value_bytes = self.take_length(MAX_ROW_VALUE_BYTES)?;
@@ -366,8 +373,9 @@ impl<'a> Reader<'a> {
             return Err(invalid("the checksum is not right"));
         }
         let from = &mut self.from.inner;
-        let more = from.by_ref().bytes().next().transpose()?;
-        if more.is_some() || from.get_mut().next_file()?.is_some() {
+        let extra_byte = from.by_ref().bytes().next().transpose()?;
+        // The engine's snapshots may consist of several files, but this format has only one.
+        if extra_byte.is_some() || from.get_mut().next_file()?.is_some() {
             return Err(invalid("there is more after the end"));
         }
         Ok(())
@@ -471,7 +479,7 @@ fn unknown_version(version: u32) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, UnknownVersion(version))
 }
 
-/// The snapshot's index or term differs from the announced one.
+/// The index or term in the snapshot's header differs from the one that the caller expects.
 #[derive(Debug, thiserror::Error)]
 #[error("a group's state at {found:?}, not at {wanted:?}")]
 struct Mismatch {

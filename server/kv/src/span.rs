@@ -1,4 +1,4 @@
-//! The key range of a request, parsed from etcd's `key` and `range_end` fields.
+//! A *span* is the key range of a request, parsed from etcd's `key` and `range_end` fields. Reads and writes look up their keys by it.
 
 use std::ops::Bound;
 

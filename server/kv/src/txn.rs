@@ -1,11 +1,13 @@
-//! Executes puts, deletions and transactions on a group, with etcd's semantics (`server/etcdserver/txn/txn.go`).
+//! Executes puts, deletions and transactions on a group, with etcd's semantics (`server/etcdserver/txn/txn.go`). `machine/apply.rs`
+//! creates a `Writer` for each committed entry that it applies.
 //!
 //! All changes of one request share one revision. The group is locked meanwhile, so a reader sees all of them or none. Every
 //! condition that can refuse a request is checked before the first change. An error after that point means that the replica is
 //! damaged: its in-memory state is discarded and rebuilt.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
-//! is its in-memory map from keys to revisions, which is loaded on demand.
+//! is its in-memory map from keys to revisions, which is loaded on demand. The index also keeps deleted keys until a compaction, and a
+//! *live* key is one that is not deleted. A *span* is the key range of a request.
 
 use std::cmp::Ordering;
 
@@ -90,13 +92,13 @@ impl Writer<'_> {
         };
     }
 
-    /// Records a change of the key `name`. `write` maps the key's current entry, if the key exists, to its new state.
+    /// Records a change of the key `name`. `write` maps the key's current state, if the key exists, to its new state.
     fn record(&mut self, name: &[u8], write: impl FnOnce(Option<&Key>) -> KeyValue) {
         self.group.record(self.next_revision(), name, write);
         self.change_count += 1;
     }
 
-    /// Checks a put against the current state: its lease must exist, and so must its key if it keeps the value or the lease.
+    /// Checks a put against the current state. Its lease must exist. With `ignore_value` or `ignore_lease`, its key must exist too.
     fn check_put(&self, request: &PutRequest) -> Result<(), Refusal> {
         let key_exists = || {
             let key = self.group.keys.get(&request.key);
@@ -228,7 +230,7 @@ impl Writer<'_> {
         Ok(response)
     }
 
-    /// Evaluates all comparisons before any change, including those of nested transactions.
+    /// Chooses the branch of a transaction and of each nested one. All comparisons are thus evaluated before any key is changed.
     fn choose_path(&self, request: &TxnRequest) -> Result<TxnPath, StoreError> {
         let mut succeeded = true;
         for compare in &request.compare {
@@ -255,7 +257,7 @@ impl Writer<'_> {
         for op in path.branch(request) {
             match &op.request {
                 Some(Request::RequestPut(put)) => self.check_put(put)?,
-                // A negative revision means the newest one only in a range outside a transaction.
+                // Inside a transaction, a negative revision is an error. A standalone range treats it as the newest revision.
                 Some(Request::RequestRange(range)) if range.revision < 0 => {
                     return Err(Refusal::Compacted);
                 }

@@ -1,9 +1,9 @@
-//! Splits a long change into two rows. A change is one put or deletion of a key.
+//! Splits a long change into two rows for the on-disk store, and joins them again for reads. A change is one put or deletion of a key.
 //!
-//! The first row, the *head*, has the key and its metadata. The second row has the value. The index of keys can thus be loaded
-//! without reading the long values, of which a group may have gigabytes.
+//! The first row, the *head*, has the key and its metadata. The second row has the value. A group's in-memory index of keys can thus be
+//! built without reading the long values, of which the group may have gigabytes.
 //!
-//! In place of the value, a head has the 4-byte checksum of the whole change. Earlier versions ignore those bytes, and write heads
+//! In place of the value, a head has the 4-byte checksum of the whole change. Earlier releases ignore those bytes, and write heads
 //! without them.
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -14,6 +14,7 @@ use super::{Revision, checksum, decode_change, encode_change, u32_at};
 /// The maximum size of a change that is stored as a single row, in bytes.
 pub(crate) const MAX_INLINE_BYTES: usize = 1024;
 
+/// The first byte of a head. A whole change starts with 1 (a put) or 2 (a deletion).
 const KIND_HEAD: u8 = 3;
 /// The length of a head's prefix: its kind byte, and the size of the whole change. The change follows, without its value.
 const HEADER_BYTES: usize = 5;
@@ -23,16 +24,16 @@ const HEADER_BYTES: usize = 5;
 pub(crate) struct Head {
     /// The revision of the same key's previous change.
     pub previous: Revision,
-    /// The key and its metadata. The `value` field must be ignored.
+    /// The key and its metadata. The `value` field must be ignored, because for a long change it holds the checksum instead.
     pub kv: KeyValue,
     /// The size of the whole change, in bytes.
     pub bytes: usize,
-    /// The checksum of the whole change; `None` in a head that an earlier version wrote.
+    /// The checksum of the whole change; `None` in a head that an earlier release wrote.
     pub checksum: Option<u32>,
 }
 
 impl Head {
-    /// Decodes a row of the `revisions` table, which is either a head or a whole short change.
+    /// Decodes the first row of a change, which is either a head or a whole short change.
     pub fn decode(row: &Bytes) -> Option<Self> {
         let (bytes, encoded_change) = match whole_change_bytes(row) {
             Some(bytes) => (bytes, row.slice(HEADER_BYTES..)),
@@ -60,8 +61,8 @@ pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
     }
     let whole_bytes = u32::try_from(change.len()).ok()?;
     let (previous, mut kv) = decode_change(&Bytes::copy_from_slice(change))?;
-    let sum = Bytes::copy_from_slice(&checksum(change).to_le_bytes());
-    let value = std::mem::replace(&mut kv.value, sum);
+    let stored_checksum = Bytes::copy_from_slice(&checksum(change).to_le_bytes());
+    let value = std::mem::replace(&mut kv.value, stored_checksum);
     let encoded_change = encode_change(previous, &kv);
     let mut head = BytesMut::with_capacity(HEADER_BYTES + encoded_change.len());
     head.put_u8(KIND_HEAD);
@@ -70,7 +71,7 @@ pub(crate) fn split_change(change: &[u8]) -> Option<(Bytes, Bytes)> {
     Some((head.freeze(), value))
 }
 
-/// Whether this row of the `revisions` table is a head, as opposed to a whole change.
+/// Whether this row is a head, as opposed to a whole change.
 pub(crate) fn has_separate_value(row: &[u8]) -> bool {
     row.first() == Some(&KIND_HEAD)
 }
@@ -80,9 +81,10 @@ pub(crate) fn join_change(head: &[u8], value: Bytes) -> Option<Bytes> {
     let whole_bytes = whole_change_bytes(head)?;
     let encoded_change = Bytes::copy_from_slice(head.get(HEADER_BYTES..)?);
     let (previous, mut kv) = decode_change(&encoded_change)?;
-    let sum = u32_at(&std::mem::replace(&mut kv.value, value), 0);
+    let stored_checksum = u32_at(&std::mem::replace(&mut kv.value, value), 0);
     let change = encode_change(previous, &kv);
-    let is_intact = change.len() == whole_bytes && sum.is_none_or(|sum| sum == checksum(&change));
+    let is_intact = change.len() == whole_bytes
+        && stored_checksum.is_none_or(|stored_checksum| stored_checksum == checksum(&change));
     is_intact.then_some(change)
 }
 

@@ -1,6 +1,7 @@
-//! The row keys of a group's LSM tree. The first byte of a key gives the kind of its row.
+//! Encodes and decodes the row keys of a group's LSM tree, for the on-disk store. The first byte of a row key gives the kind of its row.
 //!
-//! The changes of keys sort first, by revision. New changes, and the rows that are rewritten regularly, are thus at the tree's end.
+//! A *change* is one put or deletion by a client. The rows of changes sort first, by revision. New changes, and the other rows, which
+//! are rewritten regularly, are thus all at the end of the tree's key range.
 
 use super::{REVISION_BYTES, Revision, revision_key, revision_of};
 
@@ -8,7 +9,7 @@ use super::{REVISION_BYTES, Revision, revision_key, revision_of};
 const CHANGE: u8 = 1;
 /// The first byte of the key of a setting. Settings are the leases, users, roles, alarms and options, and the group's name.
 const SETTING: u8 = 2;
-/// The key of the row with the last logged ages of the leases.
+/// The key of the row with the age of each lease (the time since its last renewal), as the leader last recorded it in the Raft log.
 pub(crate) const LEASE_CHECKPOINT: [u8; 1] = [3];
 /// The key of the row with the group's applied index, revisions, checksums and totals.
 pub(crate) const SUMMARY: [u8; 1] = [4];
@@ -18,7 +19,7 @@ pub(crate) const DELETED_BYTES: [u8; 1] = [5];
 /// The two rows of a change with a long value. A change with a short value has only a head.
 #[derive(Clone, Copy)]
 pub(crate) enum Part {
-    /// The change without its long value.
+    /// The change without its long value. A short value is part of this row.
     Head = 0,
     /// The long value.
     Value = 1,
