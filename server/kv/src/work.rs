@@ -4,7 +4,7 @@
 /// The work that applying a request takes on each replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Work {
-    /// The number of keys and users that are visited.
+    /// The number of lookups: visits of keys, users and roles.
     pub looks: u64,
     /// The number of keys that are deleted.
     pub deleted: u64,

@@ -1,5 +1,6 @@
 //! Plans moves that even out the replica counts of the nodes in one cell (a set of nodes that share groups), and then their bytes.
-//! Each node should get its *share*: a part of the load in proportion to its weight.
+//! Each node should get its *share*: a part of the load in proportion to its *weight*, which is its disk capacity.
+//! `Planner::round` calls this module after it has planned the more urgent moves.
 //!
 //! Balancing cannot oscillate, because each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two
 //! groups leaves that sum unchanged, and lowers the corresponding sum over bytes.
@@ -61,7 +62,7 @@ impl Planner {
                 // The move must lower the sum of `replicas² / weight`. The sum changes by twice the difference of these two terms.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
-                // A waiting source keeps its surplus for the busy target, and gives none to a node that is already balanced.
+                // A source that waits for a busy target keeps its surplus replicas for that target. It gives none to a balanced node.
                 let is_saved_for_busy_target = waiting_sources.contains(&from)
                     && !target.is_uneven[Measure::Replicas as usize];
                 let is_allowed =
@@ -77,10 +78,12 @@ impl Planner {
                     waiting_sources.insert(from);
                     continue;
                 }
-                let list = groups_by_node
+                let source_groups = groups_by_node
                     .entry(from)
                     .or_insert_with(|| self.sorted_groups(from, |_| 0));
-                let Some(&(id, bytes)) = list.iter().find(|(id, _)| self.may_move(*id, from, to))
+                let Some(&(id, bytes)) = source_groups
+                    .iter()
+                    .find(|(id, _)| self.may_move(*id, from, to))
                 else {
                     exhausted_pairs.insert((from, to));
                     continue;
@@ -148,17 +151,18 @@ impl Planner {
         // The exchange transfers the difference of the two sizes. Any transfer below `2 * gap` narrows the gap; 1.5 is a margin.
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
         let &(large, large_bytes) = fitting.find(|(id, _)| self.may_move(*id, from, to))?;
+        // An exchange that closes less than a thousandth of the gap does not justify the copying.
         let is_worthwhile = (large_bytes - small_bytes) as f64 >= gap / 1000.0;
         (is_worthwhile && target.has_slot(large_bytes) && source.has_slot(small_bytes))
             .then_some((large, small))
     }
 
     /// Returns the (source, target) pairs in which the source is above its share or the target is below its share. The emptiest
-    /// target comes first, paired with the fullest source.
+    /// target comes first, paired with the fullest source. Also updates each node's `is_uneven`.
     fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
         // Each element has a node's load per weight, its id, and its load above its share (zero if within the tolerance).
-        let mut levels = Vec::new();
+        let mut node_loads = Vec::new();
         for node in nodes {
             let Some(host) = self
                 .hosts
@@ -176,16 +180,16 @@ impl Planner {
                 BALANCE_START
             };
             *is_uneven = (load - share).abs() > (share * tolerance).max(measure.min_imbalance());
-            levels.push((
+            node_loads.push((
                 load / host.weight,
                 *node,
                 if *is_uneven { load - share } else { 0.0 },
             ));
         }
-        levels.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        node_loads.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
         let mut pairs = Vec::new();
-        for (position, &(_, to, target_surplus)) in levels.iter().enumerate() {
-            let sources = levels[position + 1..]
+        for (position, &(_, to, target_surplus)) in node_loads.iter().enumerate() {
+            let sources = node_loads[position + 1..]
                 .iter()
                 .rev()
                 .filter(|(.., surplus)| *surplus > 0.0 || target_surplus < 0.0);
@@ -206,6 +210,7 @@ impl Planner {
     fn may_move(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()
+            // `zone_peers` counts the group's other voters in the zone of the given node.
             && self.zone_peers(group, Some(from), to) <= self.zone_peers(group, Some(from), from)
             && self.may_join(group, Some(from), to)
             && !self.has_failed(id, to)

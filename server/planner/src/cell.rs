@@ -1,7 +1,7 @@
 //! Divides the nodes into cells, and detects mass failures. A cell is a set of up to 30 nodes among which a group's replicas move.
 //!
 //! In a mass failure, many nodes of one cell stop reporting at once. The cell's `Guard` then acts as a circuit breaker: it stops
-//! all moves in that cell, except those of the cluster's metadata group.
+//! all moves in that cell, except those of the cluster's metadata group and of groups that a restore from a backup waits for.
 //!
 //! A node does not count towards a mass failure if it is empty, in maintenance or retired. It also does not count if an operator
 //! has confirmed its failure, or if a newer node has taken its address.
@@ -11,15 +11,16 @@ use std::collections::BTreeMap;
 use crate::host::Host;
 use crate::{CELL_NODES, Health, Planner, Wish};
 
-/// A cell reserves space for the nodes of at least this many zones.
+/// A cell's node limit is divided among at least this many zones (failure domains). Each zone's part is its *quota*.
 const EXPECTED_ZONES: usize = 3;
 
 impl Planner {
     /// Returns the cell for a new node.
     ///
-    /// A node that replaces a `predecessor` gets that node's cell, even a full one. Any other node prefers a cell in which a node
-    /// is dead or leaving, and then the first cell in which its zone has fewer nodes than its quota. A cluster with only one cell
-    /// fills it regardless of the quota. If no cell fits, the result is an unused cell id.
+    /// A node that replaces a `predecessor` (an earlier node at its address) gets that node's cell, even if the cell is full. Any
+    /// other node prefers a cell in which a node is dead or leaving, and then the first cell in which its zone has fewer nodes than
+    /// the zone's quota. A cluster with only one cell fills that cell regardless of the quota. If no cell fits, the result is an
+    /// unused cell id.
     pub fn cell_for(&self, zone: &str, predecessor: Option<u32>) -> u32 {
         if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
             return cell;
@@ -33,6 +34,7 @@ impl Planner {
         let cells_with_space = self.cells.iter().filter(|(_, cell)| cell.size < CELL_NODES);
         let ranked = cells_with_space.filter_map(|(id, cell)| {
             let hosts = || self.hosts_of(cell).map(|(_, host)| host);
+            // `host.voters` is the number of replicas on a node. A departing node with replicas needs a successor most.
             let departing = || hosts().filter(|host| !host.is_staying());
             let zone_peers = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
@@ -64,6 +66,7 @@ impl Planner {
         guarded.map(|(id, _)| *id).collect()
     }
 
+    /// Returns the id and the planner's record (`Host`) of each node in a cell.
     pub(crate) fn hosts_of<'a>(
         &'a self,
         cell: &'a Cell,
@@ -162,6 +165,7 @@ pub(crate) struct Cell {
     pub nodes: Vec<u32>,
     /// The number of nodes that are not retired.
     pub size: usize,
+    /// The number of replicas that the cell's nodes will have after the current moves.
     pub replicas: usize,
     /// The total weight (disk capacity) of the nodes that are neither dead nor leaving.
     pub weight: f64,
@@ -170,7 +174,7 @@ pub(crate) struct Cell {
     pub guard: Guard,
     /// Whether a node's load has changed since the last round.
     pub has_load_changed: bool,
-    /// Whether a node has changed since the last round, so that any group of the cell may need a move.
+    /// Whether a node's description has changed since the last round, so that any group of the cell may need a move.
     pub is_stale: bool,
 }
 
@@ -181,12 +185,12 @@ impl Cell {
     }
 }
 
-/// Whether a cell has a mass failure. Moves start only in the state `Clear`.
+/// Whether a cell has a mass failure. Moves start only in the state `Clear`, except for the groups named at the top of this file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Guard {
     #[default]
     Clear,
-    /// So many nodes are late with their reports that a mass failure may be starting. Moves wait meanwhile. Otherwise:
+    /// So many nodes are late with their reports that a mass failure may be starting. Moves wait meanwhile, to prevent this sequence:
     /// 1. a zone is cut off;
     /// 2. its first node is declared dead a second before the others count as silent;
     /// 3. the planner starts to replace that node's replicas.

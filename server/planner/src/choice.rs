@@ -1,4 +1,4 @@
-//! Chooses the target node of a move, which gives a group a new replica.
+//! Chooses the target node of a move, which gives a group a new replica. The modules `needs`, `disk` and `place` use it.
 //!
 //! The nodes are divided into *cells*, and a group keeps its replicas within one cell. Each node of that cell that could take the
 //! replica is rated in an [`Offer`]. The best offer wins if its node has a free *slot*, which is capacity for one more concurrent
@@ -77,6 +77,7 @@ impl Planner {
         let mut offers: Vec<_> = offers
             .filter(|offer| offer.zone_peers <= search.max_zone_peers)
             .collect();
+        // The result to return if no offer passes the check of disk space below.
         let failure = if offers.is_empty() {
             Choice::NoNode
         } else {
@@ -97,7 +98,8 @@ impl Planner {
         {
             return Choice::Busy(None);
         }
-        // A group waits for a busy node rather than accept a worse zone. Only an urgent move accepts a node whose load exceeds
+        // A group waits for a busy node rather than accept a node of worse `rank`, such as one in a more crowded zone.
+        // Only an urgent move accepts a node whose load exceeds
         // the best node's by more than the balancing tolerance, `BALANCE_END`.
         let available = offers.into_iter().filter(|offer| {
             offer.rank() == best.rank()
@@ -184,8 +186,9 @@ pub(crate) struct Search<'a> {
 /// The result of the search for a target node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Choice {
+    /// This node can take the replica now.
     Node(u32),
-    /// The move waits for a free slot at this receiver, or at the group's leader if `None`.
+    /// The move waits for a free slot at this target node, or at the group's leader if `None`.
     Busy(Option<u32>),
     /// All suitable nodes lack disk space.
     NoSpace,
@@ -238,10 +241,10 @@ pub(crate) fn tie_breaker(group: u32, node: u32) -> u64 {
     bits ^ (bits >> 31)
 }
 
-/// Returns a pseudo-random number of replicas to add to a node's `load`: at most 2 % of that load, and at most 7.
+/// Returns a pseudo-random number to add to `load`, a node's number of replicas. It is at most 2 % of `load`, and at most 7.
 ///
 /// Nodes of unequal capacity rarely tie, so the tie breaker has little effect on them. Without jitter they would be chosen in a
-/// fixed cycle. That cycle would correlate with the group ids, which determine the preferred leaders.
+/// fixed cycle. That cycle would correlate with the group ids, which determine the voter that should lead each group.
 pub(crate) fn jitter(load: usize, tie_breaker: u64) -> usize {
     usize::from(tie_breaker.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

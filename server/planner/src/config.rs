@@ -5,7 +5,7 @@
 
 /// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;
-/// The maximum total size of the concurrent moves to one node. A larger group moves alone.
+/// The maximum total size of the concurrent moves to one node. A larger group moves only when the node receives no other.
 pub const RECEIVING_BYTES: u64 = 256 << 20;
 /// The maximum number of concurrent moves whose snapshots one live node sends.
 pub const SENDING_MOVES: usize = 64;
@@ -35,11 +35,13 @@ pub(crate) const BALANCE_END: f64 = 0.05;
 pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
 /// A node within this many bytes of its share counts as balanced.
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
-/// The maximum number of voter sets that are tried for a new group, to find a preferred leader that leads few groups.
+/// The maximum number of voter sets that are tried for a new group, to find a set whose preferred leader leads few groups.
+/// The *preferred leader* is the voter that should lead the group. It follows from the group's id and its voters.
 pub(crate) const LEADER_ATTEMPTS: u32 = 4;
 /// A node may exceed its share of leaders by this fraction, and still become the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
-/// Balancing does not move groups with more voters than this, and they do not count towards the shares of availability zones.
+/// Balancing divides only groups with at most this many voters among the availability zones. The replicas of a larger group count
+/// as a fixed load of their zones.
 pub(crate) const MAX_SHARED_VOTERS: usize = 9;
 /// The maximum number of earlier nodes at a node's address that are checked, so that no group gets two voters at one address.
 pub(crate) const MAX_PREDECESSORS: usize = 16;

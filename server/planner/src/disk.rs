@@ -1,12 +1,12 @@
-//! Rates the free space of disks, and moves replicas off nearly full disks (*relief*).
+//! Rates the free space of disks, and moves replicas off nearly full disks (*relief*). `Planner::round` runs the relief.
 //!
 //! A disk's *fill* is its used fraction. It is compared with the other disks of its *cell*, a set of nodes that share groups.
 //! - Up to a fill of 75 %, a disk takes replicas for load balancing. The limit is 90 % if no disk of the cell is emptier.
 //! - Above 80 %, a disk's largest groups move to emptier disks.
 //! - Above 90 %, a disk takes a replica only for a new group or a missing voter, and only if no other disk can.
 //!
-//! The exception is a disk that other programs have filled, and that all nodes of a cell may share. Moving replicas cannot free
-//! such a disk, so it still takes replicas above 90 % if no disk is emptier.
+//! The exception is a disk that other programs have filled, such as one disk that all nodes of a cell share. Moving replicas cannot
+//! free such a disk, so it still takes replicas above 90 % if no disk is emptier.
 
 use std::cmp::Reverse;
 
@@ -41,6 +41,7 @@ impl Host {
         }
         let capacity = self.node.capacity_bytes as f64;
         let is_as_empty_as_any = fill <= lowest_fill() + EQUALLY_FULL;
+        // Other programs have filled the disk if the node's replicas take only a negligible part of it.
         let is_filled_by_others =
             (self.bytes + i128::from(bytes)) as f64 <= capacity * NEGLIGIBLE_FILL;
         if fill <= MAX_FILL {
@@ -133,6 +134,7 @@ impl Planner {
             return None;
         }
         // The target must not end up fuller than the source, unless it stays below the threshold for relief.
+        // In either case, the target must end up clearly emptier than the source is now.
         let limit = host
             .fill(-host.leaving_bytes - bytes)
             .clamp(RELIEF_FILL, MAX_FILL)

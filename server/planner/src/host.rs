@@ -17,7 +17,7 @@ pub(crate) struct Host {
     pub node: Node,
     /// The index of the node's availability zone.
     pub zone: usize,
-    /// The node's disk capacity, or the mean of its cell if the capacity is unknown.
+    /// The node's load should be in proportion to this value: its disk capacity, or the mean of its cell if that is unknown.
     pub weight: f64,
     /// The groups that refer to this node as a voter, in a move, or as a requested destination.
     pub groups: FxHashSet<u32>,
@@ -26,19 +26,19 @@ pub(crate) struct Host {
     /// The number of replicas that the node will have after the current moves.
     pub replicas: usize,
     /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 counts the replicas that
-    /// balancing never moves.
+    /// are a fixed load of their zone, such as those that the operator has placed.
     pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
-    /// The total size of `replicas`.
+    /// The total size of the replicas that `replicas` counts.
     pub bytes: i128,
     /// The number of moves to this node that are in progress.
     pub receiving: usize,
-    /// The total size of those moves.
+    /// The total size of the replicas that are moving to this node.
     pub receiving_bytes: i128,
     /// The total size of the replicas that are moving off this node.
     pub leaving_bytes: i128,
-    /// The number of moves whose snapshots this node probably sends.
+    /// The number of moves whose snapshots this node probably sends. The planner assumes that each group's preferred leader sends them.
     pub sending: usize,
-    /// The number of groups whose preferred leader is this node.
+    /// The number of groups whose preferred leader (the voter that should lead the group) is this node.
     pub leads: usize,
     /// Whether the node's load is too far from its fair share, in the number of replicas and in bytes. The index is a
     /// [`Measure`](crate::shares::Measure). The tolerance depends on the previous value, which gives balancing its hysteresis.
@@ -64,6 +64,7 @@ impl Host {
         self.zone != NO_ZONE
     }
 
+    /// Returns the node's cell, or `None` if the node is not described.
     pub fn cell(&self) -> Option<u32> {
         self.is_known().then_some(self.node.cell)
     }

@@ -1,4 +1,4 @@
-//! Stores the caller's description of nodes and groups, and keeps each node's load up to date.
+//! Stores the description of nodes and groups that the planner's caller provides, and keeps each node's load up to date.
 //!
 //! A change marks the affected groups and cells for the next planning round. A *cell* is a set of nodes among which a group's
 //! replicas move. A `Host` is a node's description together with its load. A group's `destination` is the set of voters that the
@@ -71,6 +71,7 @@ impl Planner {
         if is_same && bytes == group.bytes {
             return;
         }
+        // A small change of the size alone updates the loads, but does not make the next round examine the group.
         let is_minor = is_same && size_class(bytes) == size_class(group.bytes);
         let old_voters = old.group.voters.clone();
         group.bytes = bytes;
@@ -123,7 +124,7 @@ impl Planner {
         }
     }
 
-    /// Stores a group, and makes the next round examine it and its cells.
+    /// Stores a group, or removes it if `entry` is `None`. Makes the next round examine the group and its cells.
     pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
         let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
         self.blocked_groups.remove(&id);
@@ -141,7 +142,8 @@ impl Planner {
         for node in nodes {
             let host = &self.hosts[&node];
             let Some(cell) = host.cell() else { continue };
-            // A node that is down counts towards a mass failure only while it has voters, and their number may have changed.
+            // The cell's *guard* detects a mass failure, in which many nodes are down at once. A node that is down counts towards
+            // a mass failure only while it has voters, and their number may have changed.
             if !host.is_live() {
                 self.refresh_guard(cell);
             }
@@ -149,7 +151,7 @@ impl Planner {
         }
     }
 
-    /// Stores a group, and returns its former entry.
+    /// Stores or removes a group, updates the loads of its nodes, and returns its former entry.
     fn store(&mut self, id: u32, entry: Option<Entry>) -> Option<Entry> {
         let old = self.groups.remove(&id);
         if let Some(old) = &old {
@@ -172,11 +174,13 @@ impl Planner {
         let adjust_bytes =
             |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
         let group = &entry.group;
-        let voters = entry.planned().count();
+        let voter_count = entry.planned().count();
         let is_placed_by_operator =
             group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
-        // Balancing never moves the replicas of a fixed group. They are counted at index 0 of `replicas_by_size`.
-        let is_fixed = group.is_essential || is_placed_by_operator || voters > MAX_SHARED_VOTERS;
+        // The replicas of a fixed group count as a constant load of their zones, at index 0 of `replicas_by_size`.
+        // `is_essential` marks the cluster's metadata group.
+        let is_fixed =
+            group.is_essential || is_placed_by_operator || voter_count > MAX_SHARED_VOTERS;
         let (preferred, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);
@@ -195,7 +199,7 @@ impl Planner {
             }
             if entry.planned().any(|planned| planned == node) {
                 adjust_count(&mut host.replicas);
-                adjust_count(&mut host.replicas_by_size[if is_fixed { 0 } else { voters }]);
+                adjust_count(&mut host.replicas_by_size[if is_fixed { 0 } else { voter_count }]);
                 adjust_bytes(&mut host.bytes);
                 if let Some(cell) = host.cell().and_then(|cell| self.cells.get_mut(&cell)) {
                     adjust_count(&mut cell.replicas);
@@ -243,6 +247,7 @@ impl Planner {
         }
     }
 
+    /// Makes the next round examine all cells and their groups.
     fn rescan_all(&mut self) {
         self.needs_round = true;
         self.cells
@@ -300,6 +305,8 @@ fn sender(id: u32, group: &Group) -> Option<u32> {
 }
 
 /// Returns the group's preferred leader, or the next voter if the preferred one is `replaced_voter`.
+///
+/// The preferred leader is the voter that should lead the group. Its position among the voters is the group's id modulo their number.
 pub(crate) fn leader(id: u32, group: &Group, replaced_voter: Option<u32>) -> Option<u32> {
     let count = group.voters.len();
     let mut voters = (0..count).map(|step| group.voters[(id as usize % count + step) % count]);

@@ -2,8 +2,9 @@
 //!
 //! This crate is internal to the `multiraft` program. Its released API stays compatible, and new items are `#[doc(hidden)]`.
 //!
-//! The planner has no clock, no I/O and no randomness. Its caller describes the cluster with [`Planner::set_node`] and
-//! [`Planner::set_group`], and carries out the [`Step`]s of each [`Planner::round`].
+//! The planner has no clock, no I/O and no randomness. Its caller is the *directory*, the Raft group that records the cluster's
+//! nodes and groups. The caller describes the cluster with [`Planner::set_node`] and [`Planner::set_group`], and carries out the
+//! [`Step`]s of each [`Planner::round`].
 //!
 //! A *move* adds, removes or replaces one voter of a group. A *cell* is a set of nodes that share groups.
 //!
@@ -16,7 +17,8 @@
 //! Invariants:
 //! - A move starts only if a majority of the old voters and a majority of the new voters are up.
 //! - A group has one move at most.
-//! - A new planner with the same description can replace the old one. Only the hysteresis of balancing is lost.
+//! - A new planner with the same description can replace the old one. Only the hysteresis of balancing is lost: the record of
+//!   which nodes were already being balanced.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::cast_precision_loss, reason = "loads are compared as ratios")]
@@ -48,7 +50,7 @@ pub use model::{
 /// The cluster as the caller has described it, with indexes.
 #[derive(Debug, Clone, Default)]
 pub struct Planner {
-    /// Every node that is described, or that a group refers to.
+    /// The description and load of each node, by node id. This includes nodes that are not described, but that a group refers to.
     hosts: FxHashMap<u32, host::Host>,
     groups: FxHashMap<u32, index::Entry>,
     cells: BTreeMap<u32, cell::Cell>,
@@ -58,11 +60,11 @@ pub struct Planner {
     zone_count: usize,
     /// The groups that the next round examines.
     queued: FxHashSet<u32>,
-    /// The groups that need a move that cannot start. They are examined again only when the group, a node or `is_paused` changes.
+    /// The groups whose needed move cannot start. Such a group is examined again only when it changes, or a node or `is_paused` does.
     blocked_groups: FxHashSet<u32>,
     /// The groups that a restore from a backup waits for. Their moves can start even while the planner is paused.
     needed_by_restore: FxHashSet<u32>,
-    /// The (group, node) pairs in which the replica does not work.
+    /// The replicas that have failed, each as (group id, node id).
     failed: BTreeSet<(u32, u32)>,
     /// Whether anything has changed since the last round.
     needs_round: bool,

@@ -76,8 +76,8 @@ pub struct Group {
     pub bytes: u64,
     /// The reason why the group must not move, if there is one.
     pub hold: Option<Hold>,
-    /// Whether the group takes priority over all others. It is then exempt from limits and cells, and moves even during a mass
-    /// failure. The directory (the cluster's metadata group) is such a group.
+    /// Whether the group takes priority over all others. Such a group ignores the limits on concurrent moves, may use nodes of any
+    /// cell, and moves even during a mass failure. The directory (the cluster's metadata group) is such a group.
     pub is_essential: bool,
 }
 
@@ -106,7 +106,7 @@ pub struct Move {
 /// Why a group moves, the most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// A voter is dead or retired.
+    /// A voter's node is dead or retired, or its replica has failed.
     Heal,
     /// The group has more or fewer voters than it should.
     Resize,
@@ -177,7 +177,7 @@ pub enum Obstacle {
         "a requested node is down or has no room: start it, or change the request with `multiraft group move` or `group manage`"
     )]
     Destination,
-    /// The group's voters share a zone, and no other zone can take one.
+    /// Some of the group's voters share a zone, and no other zone can take a voter.
     #[error("no further zone has a node that is up and has room: add a node in another zone")]
     NoZone,
     /// Many nodes of the group's cell are silent at once. See [`Planner::guarded_cells`](crate::Planner::guarded_cells).

@@ -1,4 +1,5 @@
-//! Finds the replica moves that one group needs. A move adds, removes or replaces one voter.
+//! Finds the replica moves that one group needs. A move adds, removes or replaces one voter. The module `verdict` then
+//! decides whether such a move may start.
 //!
 //! Moves that free disk space or balance the load are decided per node, in `disk` and `balance`.
 //!
@@ -52,7 +53,7 @@ impl GroupCheck<'_> {
     }
 
     /// Returns the voters that must be replaced. A failed replica on a live node is replaced only if another voter works, because
-    /// it may otherwise hold the last copy of the data.
+    /// the failed replica may otherwise hold the last copy of the data.
     pub fn voters_to_replace(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
         let has_working_voter = move || !self.voters(Host::is_live).all(has_failed);
@@ -61,12 +62,12 @@ impl GroupCheck<'_> {
         self.voters(Host::needs_replacement).chain(failed)
     }
 
-    /// Finds the move that replaces a dead or failed voter. A group with too many voters only removes it.
+    /// Finds the move that replaces a dead or failed voter. A group with too many voters removes that voter without a replacement.
     fn heal(&self) -> Option<Need> {
         let reason = Reason::Heal;
         most_feasible(self.voters_to_replace().map(|from| {
             let from = Some(from);
-            if self.group.voters.len() > self.size() {
+            if self.group.voters.len() > self.wanted_voters() {
                 return Need {
                     reason,
                     from,
@@ -86,11 +87,11 @@ impl GroupCheck<'_> {
     /// Finds the move that brings the group closer to its wanted number of voters.
     fn resize(&self) -> Option<Need> {
         let (reason, group) = (Reason::Resize, self.group);
-        let (voters, size) = (group.voters.len(), self.size());
-        if !group.destination.is_empty() || voters == size {
+        let (voters, wanted_voters) = (group.voters.len(), self.wanted_voters());
+        if !group.destination.is_empty() || voters == wanted_voters {
             return None;
         }
-        if voters > size {
+        if voters > wanted_voters {
             return Some(Need {
                 reason,
                 from: self.least_useful_voter(group.voters.iter().copied()),
@@ -102,7 +103,7 @@ impl GroupCheck<'_> {
             // An essential group, such as the cluster's metadata group, grows only if it can reach an odd size. Four voters, for
             // example, tolerate no more failures than three, and have one more voter that can fail.
             let next_odd = (voters + 1) | 1;
-            if next_odd > size {
+            if next_odd > wanted_voters {
                 return None;
             }
             // Each offer describes one node that could receive a new replica.
@@ -203,6 +204,7 @@ impl GroupCheck<'_> {
         let mut leaving: Vec<_> = self
             .voters(|host| host.node.wish == Wish::Leaving)
             .collect();
+        // The voters that are down come first.
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
         most_feasible(leaving.into_iter().map(|from| {
             // The spread over zones may get worse only if no remaining node could preserve it.
@@ -275,8 +277,8 @@ impl GroupCheck<'_> {
         })
     }
 
-    /// Returns the number of voters that the group should have.
-    fn size(&self) -> usize {
+    /// Returns the number of voters that the group should have. The operator's request takes priority over `Group::wanted`.
+    fn wanted_voters(&self) -> usize {
         let sizes = [self.group.destination.len(), self.group.wanted];
         sizes
             .into_iter()
@@ -284,6 +286,7 @@ impl GroupCheck<'_> {
             .unwrap_or(self.group.voters.len())
     }
 
+    /// Returns the nodes that the group may move to.
     fn candidate_nodes(&self) -> Vec<u32> {
         self.planner.candidate_nodes(self.group)
     }

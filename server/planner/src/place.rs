@@ -13,7 +13,7 @@ use crate::{Group, Hold, PlaceError, Planner};
 impl Planner {
     /// Chooses the voters of a new group, and adds the group to the planner, marked as being created ([`Hold::Creating`]).
     ///
-    /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest.
+    /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest. A zone is a failure domain.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
         // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas for the cell's capacity (`weight`). A
         // little pseudo-random jitter keeps the cells from being chosen in a fixed cycle.
@@ -30,6 +30,7 @@ impl Planner {
         };
         let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
         cells.sort_unstable();
+        // The largest number of voters that any cell has provided so far.
         let mut usable = 0;
         // The second pass (`Reserve`) accepts nearly full disks. It runs only if no cell can place the group without them.
         for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
@@ -50,7 +51,7 @@ impl Planner {
     }
 
     /// Chooses voters in a cell. Tries a few different tie-breaks, to find voters whose preferred leader does not already lead more
-    /// than its share of the cell's groups.
+    /// than its share of the cell's groups. The preferred leader is the voter that should lead, and follows from the group's id.
     fn pick_voters_with_fair_leader(
         &self,
         id: u32,
@@ -65,6 +66,7 @@ impl Planner {
                 host.leads as f64 <= leads as f64 * host.weight / cell.weight * (1.0 + LEADER_SLACK)
             })
         };
+        // Each attempt flips different high bits of the group id, and so breaks ties differently.
         let pick_voters =
             |attempt: u32| self.pick_voters(id ^ attempt.reverse_bits(), wanted, cell, min_space);
         (1..LEADER_ATTEMPTS)
@@ -98,12 +100,12 @@ impl Planner {
 
 /// Counts the pairs of voters that share a zone when a group is spread as well as possible.
 fn same_zone_pairs(nodes_by_zone: &[usize], voters: usize) -> usize {
-    // Each zone gets `level` voters if it has enough nodes. Each remaining voter pairs with the `level` voters of one zone.
-    let (level, remainder) = spread_over_zones(nodes_by_zone, voters);
+    // Each zone gets `per_zone` voters if it has enough nodes. Each remaining voter pairs with the `per_zone` voters of one zone.
+    let (per_zone, remainder) = spread_over_zones(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
     nodes_by_zone
         .iter()
-        .map(|nodes| pairs(level.min(*nodes)))
+        .map(|nodes| pairs(per_zone.min(*nodes)))
         .sum::<usize>()
-        .saturating_add(remainder.saturating_mul(level))
+        .saturating_add(remainder.saturating_mul(per_zone))
 }

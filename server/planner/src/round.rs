@@ -1,8 +1,9 @@
 //! Runs a planning round, which decides the replica moves to start or to undo.
 //!
 //! The nodes are divided into *cells*, and a group's replicas move within one cell. A round examines only the groups and cells that
-//! have changed. It reaches a `Verdict` for each such group, and carries out the most urgent ones first. The number of concurrent
-//! moves at a node is limited, so a move may have to wait. Dry runs (`plan`) and reports (`blocked`) use the same verdicts.
+//! have changed. It makes a decision (a `Verdict`) for each such group, and carries out the most urgent decisions first. The number
+//! of concurrent moves at a node is limited, so a move may have to wait. Dry runs (`plan`) and reports (`blocked`) use the same
+//! verdicts.
 
 use rustc_hash::FxHashSet;
 
@@ -17,14 +18,15 @@ use crate::{Blocked, Group, Health, Move, Plan, Planner, Reason, Step, WhatIf, W
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     steps: Vec<Step>,
-    /// The target nodes that a move is waiting for. Less urgent moves avoid them, because a large group's move would otherwise
-    /// never start.
+    /// The target nodes that a move is waiting for. Less urgent moves avoid these nodes. Otherwise small moves could keep a node
+    /// busy, and a large group's move to that node would never start.
     pub reserved: Vec<u32>,
     /// The voters of the groups whose move waits because their leader is busy with other moves.
     delayed: FxHashSet<u32>,
 }
 
 impl Round {
+    /// Keeps less urgent moves away from a target node for the rest of this round.
     pub fn reserve(&mut self, node: u32) {
         if !self.reserved.contains(&node) {
             self.reserved.push(node);
@@ -44,7 +46,8 @@ impl Planner {
         self.cells
             .values_mut()
             .for_each(|cell| cell.is_stale = false);
-        // The first pass ranks the groups that need a move. The second decides each again, since earlier moves use up capacity.
+        // The first pass ranks the groups that need a move. The second pass decides each of those groups again, because
+        // the moves that start earlier count against the limits on concurrent moves.
         let mut groups_to_move = Vec::new();
         for id in changed {
             match self.verdict(id, &[]) {
@@ -81,6 +84,7 @@ impl Planner {
             if let Some(host) = self.hosts.get(id).filter(|host| host.is_known()) {
                 let mut node = host.node.clone();
                 node.health = Health::Dead;
+                // `wish` is the state that the operator has requested. A node in maintenance would keep its replicas even if dead.
                 if node.wish == Wish::Maintenance {
                     node.wish = Wish::Active;
                 }
@@ -131,7 +135,7 @@ impl Planner {
 
     /// Records the start of a move, and adds it to the round's steps.
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
-        // An earlier failure on the target node does not apply to the new replica.
+        // An earlier failure on the target node does not apply to the new replica. No node has the id 0.
         self.failed.remove(&(id, moving.to.unwrap_or(0)));
 
         let group = Group {
@@ -160,7 +164,8 @@ impl Planner {
         groups
     }
 
-    /// Returns a sort key that is lowest for the most urgent group. Its last element is the group's id.
+    /// Returns a sort key that is lowest for the most urgent group. The order is: the cluster's metadata group, the most urgent
+    /// reason, the fewest live voters, and a hash that breaks ties. The last element is the group's id.
     fn urgency(&self, id: u32, reason: Reason) -> (bool, Reason, usize, u64, u32) {
         let group = &self.groups[&id].group;
         (

@@ -20,6 +20,7 @@ pub(crate) enum Measure {
 }
 
 impl Measure {
+    /// Returns a node's load in this measure.
     pub fn of(self, host: &Host) -> f64 {
         match self {
             Self::Replicas => host.replicas as f64,
@@ -43,8 +44,9 @@ struct Zone {
     weight: f64,
     /// The zone's current replicas or bytes.
     load: f64,
-    /// The minimum and maximum number of replicas that the zone can have while each group is spread evenly over the zones.
+    /// The minimum number of replicas that the zone can have while each group is spread evenly over the zones.
     min_replicas: f64,
+    /// The corresponding maximum.
     max_replicas: f64,
     /// The zone's fair part of the cell's load.
     share: f64,
@@ -68,8 +70,9 @@ impl Shares {
             zone.nodes += 1;
             zone.weight += host.weight;
             zone.load += measure.of(host);
-            // `replicas_by_size` is indexed by the group's number of voters. Index 0 counts the replicas that never move.
+            // `replicas_by_size` is indexed by the group's number of voters. Index 0 is the zone's fixed load.
             zone.min_replicas += host.replicas_by_size[0] as f64;
+            // These are initial values. A zone's share of bytes stays equal to its load, and its share of replicas is set below.
             (zone.max_replicas, zone.share) = (zone.min_replicas, zone.load);
         }
         let mut shares = Self { measure, zones };
@@ -135,8 +138,8 @@ impl Shares {
     }
 }
 
-/// Spreads a group's voters evenly over zones. Returns the number of voters in each zone that has enough nodes, and the number
-/// that is left over.
+/// Spreads a group's voters evenly over zones. Returns `(per_zone, remainder)`: the number of voters in each zone that has enough
+/// nodes, and the number of voters that are left over.
 pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut per_zone, mut remainder) = (0, voters);
     loop {

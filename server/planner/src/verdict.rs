@@ -1,4 +1,5 @@
 //! Decides whether a replica move that a group needs can start now, and whether a move in progress must be undone.
+//! `Planner::round` asks for this decision for each group that has changed. A move adds, removes or replaces one voter.
 //!
 //! The rules are:
 //! - A move starts only while a majority of the group's voters is live.
@@ -15,10 +16,11 @@ use crate::{Blocked, Group, Health, Hold, Move, Obstacle, Planner, Reason, Wish}
 /// The planner's decision for one group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Verdict {
-    /// The group needs no move, or cannot be judged yet.
+    /// The group needs no move, is already moving, is still being created, or waits to see whether its late nodes return.
     Idle,
     /// The move in progress must be undone.
     Undo,
+    /// This move starts now.
     Start(Move),
     /// The move waits because too many moves are running at this target node, or at the group's leader if `None`.
     Wait(Reason, Option<u32>),
@@ -31,7 +33,7 @@ pub(crate) enum Verdict {
 impl Planner {
     /// Decides what to do with a group. `reserved` has the target nodes that more urgent moves are waiting for.
     pub(crate) fn verdict(&self, id: u32, reserved: &[u32]) -> Verdict {
-        // A group's `hold` is a reason not to move it. A group that is still being created is not judged at all.
+        // A group's `hold` is a reason not to move it. A group that is still being created gets no decision.
         let Some(entry) = self
             .groups
             .get(&id)
@@ -87,7 +89,7 @@ impl Planner {
     /// Whether a move should be undone, because its target has failed or the dead voter that it replaces has returned.
     fn should_undo(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
-        // A move that a restore is waiting for gives up on its target sooner.
+        // A move that a restore from a backup is waiting for is undone sooner when its target stops reporting.
         let undo_threshold = if self.needed_by_restore.contains(&id) {
             Health::Late
         } else {
@@ -122,23 +124,23 @@ impl GroupCheck<'_> {
                 Verdict::Blocked(self.blocked(reason, Some(from), Obstacle::Pinned))
             });
         }
-        // A need that cannot be met does not block a less urgent one.
-        let mut first = Verdict::Idle;
+        // A *need* is a move that the group requires. A need that cannot be met does not block a less urgent need.
+        let mut first_obstacle = Verdict::Idle;
         for need in self.needs() {
-            match (self.check_need(need), first) {
+            match (self.check_need(need), first_obstacle) {
                 (verdict @ (Verdict::Undo | Verdict::Start(_) | Verdict::Wait(..)), _) => {
                     return verdict;
                 }
-                (verdict, Verdict::Idle) => first = verdict,
+                (verdict, Verdict::Idle) => first_obstacle = verdict,
                 // The first obstacle stays, but a change of disk use must now trigger another check.
                 (Verdict::BlockedBySpace(_), Verdict::Blocked(blocked)) => {
-                    first = Verdict::BlockedBySpace(blocked);
+                    first_obstacle = Verdict::BlockedBySpace(blocked);
                 }
                 // The obstacle of the more urgent need is the one reported.
                 (Verdict::Idle | Verdict::Blocked(_) | Verdict::BlockedBySpace(_), _) => {}
             }
         }
-        first
+        first_obstacle
     }
 
     /// Applies the safety rules and limits that hold for every move.
@@ -167,18 +169,21 @@ impl GroupCheck<'_> {
             .voters(|host| !host.is_live())
             .any(|voter| Some(voter) != may_be_down);
         let live = planner.live_voters(group);
-        // A voter whose replica has failed may still vote while its node is live. Removing it without a successor can cost the
-        // quorum.
-        let costs_vote = to.is_none() && from.is_some_and(|it| planner.hosts[&it].is_live());
+        // A voter whose replica has failed may still vote while its node is live. Removing that voter without a replacement can
+        // lose the quorum.
+        let removes_live_vote =
+            to.is_none() && from.is_some_and(|node| planner.hosts[&node].is_live());
         match to {
+            // `Tripped` means a mass failure. It is the reported obstacle, unless a move other than healing has no target anyway.
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
             Some(Choice::NoNode) => Verdict::Blocked(blocked(no_target_obstacle)),
             Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(no_target_obstacle)),
-            // Late nodes soon become up or silent, and either change makes the planner examine the group again.
+            // Late nodes suggest a mass failure, or leave the group without a live majority. They soon become up or silent, and
+            // either change makes the planner examine the group again.
             _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Idle,
-            _ if (reason != Reason::Heal || costs_vote) && is_voter_down => {
+            _ if (reason != Reason::Heal || removes_live_vote) && is_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
