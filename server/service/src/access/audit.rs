@@ -1,4 +1,5 @@
-//! The audit log's entries about refused requests.
+//! Writes the audit log's entries about refused requests, and names a request's client for that log. The request dispatcher and the
+//! API's permission checks call it.
 
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -25,7 +26,8 @@ pub(crate) fn audit_refusal(path: &str, extensions: &Extensions) {
 
 /// Returns the name and the address of a request's client.
 ///
-/// The name is the common name in the client's certificate. A tenant's certificate without one gives the name `tenant-ID`.
+/// The name is the common name in the client's certificate. A certificate without a common name gives `tenant-ID` if it belongs to
+/// a tenant, which is the owner of one group.
 pub(crate) fn caller(extensions: &Extensions) -> (Option<String>, Option<String>) {
     let names = ClientNames::of(extensions).ok().flatten();
     let from = extensions.get::<SocketAddr>().map(ToString::to_string);

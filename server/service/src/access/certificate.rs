@@ -1,4 +1,4 @@
-//! Reads a client's identity from its TLS certificate.
+//! Reads a client's identity from its TLS certificate. The node's access checks use the result for each request.
 //!
 //! A tenant is the owner of one group. The directory, which holds the cluster's metadata, gives each tenant an id and a
 //! generation number that rises when the tenant's credentials are rotated.
@@ -81,8 +81,8 @@ pub struct ClientCertificate(
 #[derive(Debug, Clone)]
 struct TenantInfo {
     claim: TenantClaim,
-    /// The common name, if the tenant's own CA has issued the certificate. It is kept out of [`ClientNames`], because those names
-    /// grant rights on the node, and a tenant could choose any name.
+    /// The common name, if the tenant's own CA has issued the certificate. This name is kept out of [`ClientNames`], because the
+    /// names there grant rights on the node, and a tenant could choose any name.
     user: Option<Arc<String>>,
 }
 
@@ -115,7 +115,8 @@ impl ClientCertificate {
         Self(Arc::new(Ok(names)), None, None)
     }
 
-    /// Returns a placeholder certificate without names. It is used when one listener requires no certificate while others do.
+    /// Returns a placeholder certificate without names. The clients of a plaintext listener get it, because they cannot present
+    /// a certificate.
     pub(crate) fn nameless() -> Self {
         Self(Arc::new(Ok(ClientNames::default())), None, None)
     }

@@ -1,4 +1,5 @@
-//! Trims a client's certificate chain to the part that verification can use, because each forwarded call carries the chain.
+//! Trims a client's certificate chain to the part that verification can use. The listener does this after the TLS handshake,
+//! because each call that is forwarded to another node carries the chain.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -18,6 +19,7 @@ pub(crate) fn without_unrelated(chain: &[CertificateDer<'static>]) -> Vec<Certif
     let mut candidates: Vec<_> = chain.iter().zip(&parsed).skip(1).collect();
     let (mut kept, mut unresolved_issuers) =
         (vec![chain[0].clone()], vec![parsed[0].issuer().as_raw()]);
+    // The search starts at the leaf's issuer, and follows the issuer of each certificate that it keeps.
     while let Some(issuer) = unresolved_issuers.pop() {
         for (der, parsed) in
             candidates.extract_if(.., |(_, parsed)| parsed.subject().as_raw() == issuer)

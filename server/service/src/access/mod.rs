@@ -37,7 +37,7 @@ pub struct Access {
     roles: Roles,
     /// The names that may access the keys of all groups. `*` stands for every certificate that has no role.
     clients: Vec<String>,
-    /// The client of each token, by the token's SHA-256 hash. A token's client is represented like a certificate with that name.
+    /// The client of each bearer token, by the token's SHA-256 hash. Each client is a placeholder certificate with the client's name.
     /// Hashing keeps the lookup time from revealing anything about a token.
     tokens: BTreeMap<[u8; 32], ClientCertificate>,
 }
@@ -58,6 +58,7 @@ impl Access {
         }))
     }
 
+    /// Returns the role that is assigned to a client name, if any. A role permits administrative calls to the node.
     pub(crate) fn role(&self, name: Option<&str>) -> Option<Role> {
         self.roles.get(name?).copied()
     }
@@ -67,6 +68,7 @@ impl Access {
         let name = names.common.as_deref();
         let is_listed = |name: &str| self.clients.iter().any(|client| client == name);
         match self.role(name) {
+            // Access is granted to an operator, to a listed name, and through `*` to a certificate (not a token) without a role.
             Some(Role::Operate) => Ok(()),
             _ if name.is_some_and(is_listed) => Ok(()),
             None if is_listed("*") && !names.is_token => Ok(()),

@@ -1,4 +1,4 @@
-//! The identity of the client on one connection.
+//! Tracks the identity of the client on one connection. The request dispatcher attaches that identity to each request.
 //!
 //! A stream is authorized only when it opens, so the whole connection is closed when its client loses a right.
 
@@ -35,7 +35,7 @@ impl Principal {
         })
     }
 
-    /// Attaches the client's identity to a request: the name of its bearer token, or else the connection's certificate.
+    /// Attaches the client's identity to a request: the client name that belongs to its bearer token, or else the connection's certificate.
     ///
     /// An unknown token stays in the request, because it may belong to a group's etcd `Auth`. If an identity is required, an
     /// anonymous gRPC call is refused here, before its message is read.
@@ -93,7 +93,7 @@ impl Principal {
         }
     }
 
-    /// Returns whether the new rules remove or rename one of the client's tokens, or take a role or the access to keys away.
+    /// Returns whether the new rules remove or rename one of the client's tokens, lower its role, or end its access to keys.
     fn loses_access(&self, old: &Access, new: &Access) -> bool {
         let tokens = self.tokens.lock();
         // Each item has the names of one credential under the old and the new rules. A certificate's names never change.

@@ -1,4 +1,5 @@
-//! Verifies client certificates that were signed by a tenant's own certificate authority (CA).
+//! Verifies client certificates that were signed by a tenant's own certificate authority (CA). The API port uses this
+//! verifier in its TLS handshakes.
 //!
 //! A tenant is the owner of one group. The directory, which holds the cluster's metadata, assigns the tenant ids. The generation
 //! of a tenant's credentials rises each time they are rotated.
@@ -77,7 +78,8 @@ pub(crate) trait TenantKeys: Debug + Send + Sync {
     fn public_key(&self, claim: TenantClaim) -> Option<Vec<u8>>;
 }
 
-/// Checks the allowed names of each certificate, and verifies those issued by tenant CAs. All others go to the inner verifier.
+/// Checks that each certificate has an allowed name, and verifies the certificates that tenant CAs have issued. The inner verifier
+/// verifies all other certificates.
 #[derive(Debug)]
 pub(super) struct TenantVerifier {
     inner: Arc<dyn ClientCertVerifier>,
@@ -130,6 +132,7 @@ impl ClientCertVerifier for TenantVerifier {
             .ok()
             .and_then(|claim| self.keys.as_ref()?.public_key(claim));
         let key = key.ok_or(CertificateError::ApplicationVerificationFailure)?;
+        // The claimed tenant's CA is the only trust anchor, and no intermediate certificate is accepted.
         let roots = vec![TrustAnchor {
             subject: SUBJECT.into(),
             subject_public_key_info: [KEY_PREFIX, &key].concat().into(),

@@ -24,7 +24,7 @@ use crate::config::TlsPolicy;
 #[derive(Clone)]
 pub struct Certificates(Arc<Renewed<ActiveConfig>>);
 
-/// The server's TLS configuration, and its verifier for client certificates if it has a client CA.
+/// The server's TLS configuration (`.0`), and the verifier for client certificates (`.1`), which exists only with a client CA.
 type ActiveConfig = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
 
 /// How to treat a client without a certificate when a client CA is configured.
@@ -45,7 +45,8 @@ impl Certificates {
         Self::open_with(files, uncertified, TlsPolicy::default(), None)
     }
 
-    /// Like [`Self::open`], with a TLS policy. `tenant_keys` has the public keys of the CAs that tenants use for their own clients.
+    /// Like [`Self::open`], with a TLS policy. `tenant_keys` has the public keys of the CAs that tenants (the owners of groups)
+    /// use for their own clients.
     pub(crate) fn open_with(
         files: CertificateFiles,
         uncertified: Uncertified,
@@ -115,7 +116,7 @@ impl Certificates {
 
 /// The clock for validating client certificates: the time on which the cluster's nodes agree.
 ///
-/// With its own clock, a node that is behind would accept expired certificates.
+/// A node whose own clock is behind would otherwise accept expired certificates.
 #[derive(Debug)]
 struct ClusterTime;
 

@@ -1,10 +1,11 @@
-//! Rate limiting by client address, for the work that is not charged to any group.
+//! Rate limiting by client address, for the work that is not charged to any group. The listener applies it to each connection.
 //!
-//! Without it: 1. a client sends malformed calls, calls for no group, or bare HTTP/2 frames; 2. none of them reaches a group's
-//! rate limit; 3. they keep the node's threads busy, and all groups wait.
+//! A client can send malformed calls, calls for no group, or bare HTTP/2 frames. None of these reaches a group's rate limit. Without
+//! a limit by address, they would keep the node's threads busy, and all groups would wait.
 //!
-//! Each connection has a credit balance, which is counted in HTTP/2 frames. Frames and calls of those kinds lower it. Calls that
-//! are charged to a group raise it. A connection with a negative balance is not read until one of two sources covers the deficit:
+//! Each connection has a credit balance, which is counted in HTTP/2 frames. Frames, and calls that no group is charged for, lower
+//! the balance. Calls that are charged to a group raise it. A connection with a negative balance is not read until one of two
+//! sources covers the deficit:
 //! - The rate limit of the client's address, which equals that of a busy group.
 //! - The connection's own slow refill. An abuser at the same address can therefore delay a well-behaved connection only briefly.
 //!
@@ -42,10 +43,10 @@ const THROTTLED_BALANCE: i64 = 4 * UNIT;
 const MAX_BALANCE: i64 = 1024 * UNIT;
 /// A connection gains one frame per interval, for its pings and probes. This equals four units per second.
 const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
-/// The largest single charge to a rate-limited address. The token bucket caps its debt, so part of a larger charge would be lost.
-/// The balance may also rise during the wait, which makes further charges unnecessary.
+/// The largest single charge to a rate-limited address. The address's token bucket caps how far it can be overdrawn, so part of a
+/// larger charge would be lost. The balance may also rise while the connection waits, which makes further charges unnecessary.
 const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
-/// Bytes per unit, for a message whose decoding is not charged to a group.
+/// Message bytes that cost one request unit, if the message's decoding is not charged to a group.
 const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 /// Bytes of HTTP/2 headers or settings, or of HTTP/1 input, that count as one additional frame.
 const CONTROL_BYTES_PER_FRAME: usize = 256;
@@ -56,7 +57,7 @@ const BODY_BYTES_PER_FRAME: usize = 16 << 10;
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of served data for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
-/// Thread time per unit, as in [`Cost::of_time`].
+/// Thread time that costs one request unit, as in [`Cost::of_time`].
 const UNIT_TIME: Duration = Duration::from_micros(100);
 
 /// Converts a count to an amount of balance. It saturates at `i32::MAX`, so that sums cannot overflow.
@@ -138,7 +139,8 @@ impl FrameCredit {
         });
     }
 
-    /// Credits a request frame of a served stream. The frame has `bytes` bytes, and completes `messages` messages.
+    /// Credits a request frame of a served stream. The frame has `bytes` bytes, and completes `messages` messages. A small frame
+    /// that completes no message earns no credit.
     pub fn on_upload(&self, bytes: usize, messages: usize) {
         self.add((messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME).into());
     }
@@ -153,7 +155,8 @@ impl FrameCredit {
         self.add(time_to_frames(time).min(to_balance(bytes / BYTES_PER_REFUNDED_FRAME)));
     }
 
-    /// Refunds the overcharge for a range of HTTP/1 body bytes, which the socket-level count treated as headers.
+    /// Refunds the overcharge for a range of HTTP/1 body bytes. `FrameCounter` cannot tell a body from headers, and has charged
+    /// these bytes at the higher rate for headers.
     pub fn on_http1_body(&self, bytes: Range<usize>) {
         let frames = |size| to_balance(bytes.end / size - bytes.start / size);
         self.add(frames(CONTROL_BYTES_PER_FRAME) - frames(BODY_BYTES_PER_FRAME));
@@ -171,7 +174,7 @@ impl FrameCredit {
 pub(crate) enum Outcome {
     /// The call was charged to its group.
     Paid,
-    /// The call was a stream, or went to one of the node's own services.
+    /// The call was served without being charged as a whole to a group: it was a stream, or went to one of the node's own services.
     Served,
     /// The request was for an HTTP page, or failed in a way that well-behaved clients also see: a timeout, no
     /// leader, or no capacity.
@@ -196,12 +199,14 @@ impl Outcome {
 /// Counts the frames in a connection's bytes.
 #[derive(Debug)]
 enum FrameCounter {
-    /// Holds the number of bytes that have not been counted as a frame yet.
+    /// HTTP/1 has no frames, so its bytes are converted to frames. The value is the number of bytes that were not converted yet.
     Http1(usize),
+    /// Finds the real frame headers.
     Http2(Scanner),
 }
 
 impl FrameCounter {
+    /// Returns the number of frames to charge for bytes that were just read.
     fn count(&mut self, mut bytes: &[u8]) -> usize {
         let scanner = match self {
             Self::Http2(scanner) => scanner,
@@ -261,7 +266,7 @@ impl FrameLimiter {
         self.balance.add(-to_balance(self.frames.count(bytes)));
     }
 
-    /// Ready when the connection may be read.
+    /// Returns `Ready` when the connection may be read, because its balance is not negative. Charges any deficit to the address.
     pub fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             if let Some(pending_charge) = &mut self.pending_charge {
@@ -282,8 +287,8 @@ impl FrameLimiter {
             let units = frames.div_ceil(UNIT_FRAMES);
             let (cost, credited_frames) = (Cost::of_units(units), i64::from(units) * UNIT);
             if is_limited {
-                // Wait in a separate task. A connection that cannot write is not polled, and would block its
-                // address's wait queue.
+                // The wait runs in a separate task, because a connection that cannot write is not polled, and would block its
+                // address's wait queue. The wait ends at the latest when the connection's own refill has covered these frames.
                 self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
                         frames * REFILL_INTERVAL,

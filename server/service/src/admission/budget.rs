@@ -1,7 +1,8 @@
 //! A node-wide budget of bytes or slots that no single holder, such as a client address or a group, can exhaust.
 //!
-//! The first three quarters of a budget are granted to any holder. The last quarter is rationed: the first holder to draw on it can
-//! have a sixteenth of the whole budget, and each further holder less. Exhausting a large budget thus takes hundreds of holders.
+//! The first three quarters of a budget are granted to any holder. The last quarter is rationed: the first holder that needs this
+//! quarter can have a sixteenth of the whole budget, and each further holder can have less. Exhausting a large budget thus takes
+//! hundreds of holders.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -155,7 +156,8 @@ impl<K: Copy + Eq + Hash> Reservation<K> {
         }
     }
 
-    /// Adds `additional` to the reservation if `fits` accepts the holder's new amount and the new total.
+    /// Adds `additional` to the reservation if `fits` accepts the holder's new amount and the new total. Returns false if `fits`
+    /// refuses them.
     fn add_if(
         &mut self,
         additional: usize,

@@ -1,4 +1,5 @@
-//! Limits the number of concurrent operations for each group.
+//! Limits the number of concurrent operations for each group. Admission control uses it for work such as store reads and password
+//! hashes.
 //!
 //! Further operations wait in a queue without occupying a thread, so one group cannot take all threads from the others.
 
@@ -38,6 +39,7 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
         self.semaphore(group).try_acquire_owned().ok()
     }
 
+    /// Returns the group's semaphore, and creates it if no operation of the group holds or awaits a permit.
     fn semaphore(&self, group: K) -> Arc<Semaphore> {
         let mut semaphores = self.semaphores.lock();
         if let Some(semaphore) = semaphores.get(&group).and_then(Weak::upgrade) {

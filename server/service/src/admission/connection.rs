@@ -1,4 +1,5 @@
 //! Tracks the calls and memory that one connection uses, and decides when to close an idle, slow or flooding connection.
+//! The request dispatcher (`net::dispatch`) opens each call here.
 //!
 //! A call and its request's memory are counted from the first header until the last byte of the response is sent. Each call needs a
 //! *slot* in a budget of open calls, and is refused if none is free.
@@ -32,9 +33,10 @@ use crate::telemetry::counts::GroupCounts;
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The rate at which a client must read once a response has waited for a whole period.
 const MIN_READ_BYTES_PER_SECOND: u64 = 16 << 10;
-/// The number of periods for which a response may stay unread even if the client reads others fast. It also limits idle periods.
+/// The number of periods for which a response may stay unread even if the client reads other responses fast. A connection is also
+/// closed after this many idle periods.
 const MAX_PERIODS: usize = 30;
-/// Upper bound for the refusals that one client has not read yet. They use memory too.
+/// Upper bound for the responses to refused calls (*refusals*) that one client has not read yet. Those responses use memory too.
 const MAX_UNSENT_REFUSALS: usize = 1024;
 
 /// The budgets that all connections share. Each budget tracks its reservations by client address.
@@ -60,7 +62,8 @@ pub(crate) struct ConnectionUsage {
     request_memory: Arc<Budget<()>>,
     /// This connection's own limit for long-lived streams.
     streams: Arc<Budget<()>>,
-    /// The token of the current period. A response that starts to wait for the client holds a clone, so a token that is still
+    /// The token of the current period: an empty value that serves only as a reference count.
+    /// A response that starts to wait for the client holds a clone, so a token that is still
     /// alive shows that a response from that period is unread.
     period: Mutex<Arc<()>>,
     /// The number of calls that were opened in the current period.
@@ -194,6 +197,7 @@ impl ConnectionUsage {
                 }
                 let is_slow =
                     written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
+                // A slow reader is closed if a response from an earlier period is unread. A fast reader gets `MAX_PERIODS` periods.
                 if past_periods.len() >= if is_slow { 1 } else { MAX_PERIODS } {
                     return CloseReason::Unread;
                 }
@@ -212,6 +216,7 @@ impl ConnectionUsage {
 }
 
 impl OpenCall {
+    /// Returns whether the call got a slot. A call without a slot must be refused.
     pub fn has_slot(&self) -> bool {
         self.slot.is_ok()
     }
@@ -264,11 +269,13 @@ impl OpenCall {
         &self.usage.balance
     }
 
-    /// Returns the connection's balance if the call is being served. The messages of a failed or rejected call earn no credit.
+    /// Returns the connection's balance if the call was accepted and is being served. The messages of a failed or rejected call
+    /// earn no credit.
     pub fn balance_if_served(&self) -> Option<&FrameCredit> {
         matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
     }
 
+    /// Returns a clone of the current period's token, for a response that now waits for the client.
     fn period_token(&self) -> Arc<()> {
         Arc::clone(&self.usage.period.lock())
     }

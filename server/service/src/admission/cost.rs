@@ -1,10 +1,11 @@
-//! The cost of each kind of work, in request units. `docs/limits.md` lists the same costs in a table.
+//! The cost of each kind of work, in request units. The rate limits of groups and client addresses are counted in these units.
+//! `docs/limits.md` lists the same costs in a table.
 
 use std::time::Duration;
 
 use multiraft_kv::Work;
 
-/// An amount of work, in request units. One unit is about the cost of a small put to the cluster.
+/// An amount of work, in request units. One unit is about what one small put costs the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 pub struct Cost(pub(super) f64);
 
@@ -33,7 +34,7 @@ impl Cost {
         Self(units.into())
     }
 
-    /// Returns the cost of checking the state of this many watchers.
+    /// Returns the cost of checking ("looking at") this many watchers during the delivery of watch events.
     pub fn of_looking(watchers: usize) -> Self {
         Self(watchers as f64 / 8192.0)
     }

@@ -2,8 +2,8 @@
 //!
 //! A *user* is a group or a client address, and its *load* is its recent request rate. One rate limit, the *ceiling*, applies to
 //! every user. Under saturation the ceiling is set below the largest load, so it slows the heaviest user first, and others only if
-//! that is not enough. Without saturation it rises until it limits no user, and is then removed. It never falls below the
-//! guaranteed rate.
+//! that is not enough. Without saturation the ceiling rises until it limits no user, and is then removed. The ceiling never falls
+//! below a configured *guaranteed rate*. `Tenants::share_fairly` adjusts the ceiling periodically.
 //!
 //! `docs/internals/admission.md#saturation` says when a resource counts as saturated, and how fast the ceiling moves.
 
@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use prometheus_client::metrics::counter::Counter;
 
-/// The rate ceiling that all groups and addresses share. Rates are in request units per second.
+/// The rate ceiling that all groups and addresses share. Rates are in request units (about one small put each) per second.
 #[derive(Debug, Default)]
 pub(super) struct Fairness {
     /// The lower bound for the ceiling. Zero disables throttling.
@@ -59,16 +59,17 @@ impl Fairness {
     pub fn adjust_ceiling(&self, harms_other_groups: impl FnOnce(u32) -> bool) {
         let (peak_load, guaranteed) = (self.peak_load.swap(0, Relaxed), self.guaranteed());
         let new_ceiling = match self.ceiling() {
-            // The largest user harms others: lower the ceiling to two thirds of its load.
+            // The largest user harms others: lower the ceiling to two thirds of that user's load, or of the current ceiling if
+            // that is lower.
             ceiling if guaranteed > 0 && peak_load > 0 && harms_other_groups(peak_load) => {
                 let highest = ceiling.map_or(peak_load, |ceiling| ceiling.min(peak_load));
                 (highest - highest / 3).max(guaranteed)
             }
-            // No user is harmed, and some load is still near the ceiling: raise it by a sixteenth.
+            // No user is harmed, and some load still exceeds a quarter of the ceiling: raise the ceiling by a sixteenth.
             Some(ceiling) if ceiling / 4 < peak_load => {
                 ceiling.saturating_add(ceiling.div_ceil(16))
             }
-            // No load is near the ceiling: remove it.
+            // All loads are far below the ceiling, or there is no ceiling: none applies from now on.
             Some(_) | None => 0,
         };
         self.ceiling.store(new_ceiling, Relaxed);

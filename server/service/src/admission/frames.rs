@@ -1,4 +1,5 @@
-//! Finds the frame boundaries in the bytes that an HTTP/2 client sends (RFC 9113 §4.1).
+//! Finds the frame boundaries in the bytes that an HTTP/2 client sends (RFC 9113 §4.1). The modules `address` and `pacing` use
+//! them to count a connection's frames.
 
 /// The size of a frame header: length, type, flags and stream id.
 pub(crate) const HEAD_BYTES: usize = 9;
@@ -11,6 +12,7 @@ pub(crate) const RST_STREAM: u8 = 3;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Head {
     pub payload_bytes: usize,
+    /// The frame type, such as `DATA`.
     pub kind: u8,
     pub flags: u8,
 }
@@ -28,10 +30,11 @@ impl From<[u8; HEAD_BYTES]> for Head {
 /// Finds the frame headers in bytes that arrive in arbitrary pieces.
 #[derive(Debug)]
 pub(crate) struct Scanner {
+    /// The frame header that is being received.
     head: [u8; HEAD_BYTES],
     /// Bytes of `head` that have arrived.
     head_bytes_received: usize,
-    /// Bytes to skip before the next header.
+    /// Bytes of the preface or of a frame's payload that remain before the next header.
     bytes_to_skip: usize,
 }
 

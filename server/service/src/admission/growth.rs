@@ -3,8 +3,8 @@
 //! Such a restriction is called a *stop*. Stops are checked before a request is proposed. Every committed entry is still applied,
 //! so replicas cannot diverge.
 //!
-//! A node sends its stops to its peers in *notices*, and the peers enforce them too. Otherwise: 1. a node with free memory
-//! accepts puts; 2. a node without free memory must apply them; 3. the kernel kills that node, with all its groups.
+//! A node sends its stops to its peers in *notices*, and the peers enforce them too. Otherwise a node with free memory would accept
+//! puts that a node without free memory must apply. The kernel would then kill the second node, with all its groups.
 
 pub(crate) mod policy;
 
@@ -23,7 +23,7 @@ const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
 /// The stops that this node has decided, and those that its peers have announced.
 #[derive(Debug, Default)]
 pub(crate) struct Growth {
-    /// The stops and the warning that follow from this node's own memory usage.
+    /// The stops that follow from this node's own memory usage, and the group that a low-memory warning names, if any.
     own: RwLock<Verdict>,
     /// The stops of each peer that has any, with the time of its last notice.
     notices: RwLock<BTreeMap<NodeId, (Instant, Stops)>>,

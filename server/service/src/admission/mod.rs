@@ -2,10 +2,13 @@
 //!
 //! The checks guard different resources at different moments. Three primitives implement them:
 //!
-//! - A **budget** (`budget`) divides bytes or slots among holders, and refuses when it is used up.
-//! - A **rate limit** ([`RateLimit`]) is a token bucket of request units ([`Cost`]). It delays a holder that has
-//!   exceeded its rate.
+//! - A **budget** (`budget`) divides bytes or slots among *holders*, such as client addresses or groups. It refuses further
+//!   reservations when it is used up.
+//! - A **rate limit** ([`RateLimit`]) is a token bucket of request units ([`Cost`]), where one unit is about one small put. It
+//!   delays a holder that has exceeded its rate.
 //! - A **concurrency limit** ([`ConcurrencyLimit`]) lets a fixed number of operations run for each key.
+//!
+//! A *pool* is one instance of a primitive. A *tenant* is a group with its clients, and a *lane* is a class of work, such as scans.
 //!
 //! `Admission::new` builds all pools of a node, and `ConnectionSlots::new` those of a port. A request meets the checks in this
 //! order:
@@ -85,9 +88,10 @@ use crate::telemetry::process;
 const MAX_HANDSHAKES: usize = 4096;
 /// The default limit allows one stream for this much of the node's memory. Idle streams of about 8 KiB then use a sixteenth of it.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
-/// Audit-logged calls that a group's clients may make in one period. A flood would push other entries out of the audit log.
+/// Audit-logged calls that a group's clients may make in one `AUDIT_RATE_PERIOD` (see `api::guard`). A flood of such calls would push
+/// other entries out of the audit log.
 const MAX_AUDITED_CALLS: usize = 30;
-/// Threads that may look up the sender of a write, for one group.
+/// Threads that may look up the etcd user who sent a write, for one group.
 const MAX_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group that may be admitted and not yet applied.
 pub(crate) const MAX_EXPENSIVE_WRITES: usize = 8;
@@ -122,7 +126,7 @@ pub(crate) struct Admission {
     pub backups: NestedLimit,
 }
 
-/// A concurrency limit for each group, within one for the node. The group's permit is taken first.
+/// A concurrency limit for each group, together with a limit for the whole node. The group's permit is taken first.
 #[derive(Debug)]
 pub(crate) struct NestedLimit {
     pub group: ConcurrencyLimit,
@@ -145,7 +149,7 @@ impl Admission {
         // The shares apply only if `limits` came from the same settings. A `groups::Gate` that is built without a node may have
         // other limits.
         if shares.clients == *limits {
-            // Large responses have a separate budget. Each also reserves `large_deposit` bytes in the main budget.
+            // Large responses have a separate budget. Each large response also reserves `large_deposit` bytes in the main budget.
             responses.resize_large(shares.large_response, shares.large_deposit);
         }
         Arc::new(Self {
@@ -217,7 +221,7 @@ impl ConnectionSlots {
         Arc::clone(&self.all)
     }
 
-    /// Reserves a slot for a connection that has finished its handshake.
+    /// Reserves a slot for a connection that has finished its handshake. Returns `None` if a budget has no slot for the address.
     pub fn take(&self, from: IpAddr, is_anonymous: bool) -> Option<ConnectionSlot> {
         Some([
             // A connection that is not anonymous reserves zero here.

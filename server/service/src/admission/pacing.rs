@@ -1,8 +1,10 @@
-//! Backpressure for bursts of HTTP/2 frames.
+//! Applies backpressure to bursts of HTTP/2 frames. The listener passes each HTTP/2 connection's input through a `Pacer`.
 //!
 //! The `h2` library reads a socket until it is empty. It ends the connection when about 2,000 small DATA frames are unread, or
 //! when too many streams were reset before they were accepted. Ordinary clients reach both limits: etcd's Go client sends one
 //! frame for each lease that needs a renewal, and one reset for each call that has timed out.
+//!
+//! A connection's frames are therefore passed to `h2` in *batches* of limited size:
 //!
 //! ```text
 //! one poll of the connection's task: at most BATCH_FRAMES to h2 ─▶ new calls are accepted ─▶ request streams are drained ─▶ yield
@@ -26,7 +28,7 @@ use super::frames::{RST_STREAM, Scanner};
 
 /// Frames that `h2` receives in one poll of its task.
 pub(crate) const BATCH_FRAMES: usize = 256;
-/// More resets than this within [`RESET_PERIOD`] are a flood (CVE-2023-44487).
+/// More stream resets than this within [`RESET_PERIOD`] are a flood (CVE-2023-44487).
 const MAX_RESETS: usize = 16 << 10;
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 

@@ -1,4 +1,5 @@
-//! Distinguishes a group whose clients read their responses slowly from a group whose clients read nothing.
+//! Distinguishes a group whose clients read their responses slowly from a group whose clients read nothing. The memory budget
+//! for responses (`responses`) uses the result to decide whether a read may keep waiting.
 //!
 //! A response keeps all its memory until its last byte is sent, so a group's memory use does not show the difference. A large
 //! response is therefore sent in pieces, and each piece that is taken counts as progress.
@@ -15,8 +16,8 @@ use multiraft_engine::types::GroupId;
 use parking_lot::Mutex;
 use tonic::body::Body;
 
-/// A group is stuck if its clients read nothing for this long. If a stuck group holds half of its share of the memory for
-/// responses, its further read requests are refused instead of queued.
+/// A group is stuck if its clients read nothing for this long. If a stuck group holds at least half of the response memory that
+/// one group may use, its further read requests are refused instead of queued.
 pub(crate) const STUCK_TIME: Duration = Duration::from_secs(3);
 /// The maximum size of one piece of a response.
 pub(super) const PIECE_BYTES: usize = 256 << 10;
@@ -40,6 +41,7 @@ impl Progress {
         }
     }
 
+    /// Returns whether the group has made progress within the last `STUCK_TIME`.
     pub(super) fn is_recent(&self) -> bool {
         let last = self.times.lock().get(&self.group).copied();
         last.is_some_and(|last_progress| last_progress.elapsed() <= STUCK_TIME)
@@ -52,6 +54,7 @@ pub(crate) fn track(mut response: Response<Body>) -> Response<Body> {
         return response;
     };
     response.map(|body| {
+        // A data frame larger than `PIECE_BYTES` is split into pieces. Any other frame, and any error, is passed on unchanged.
         let pieces = BodyStream::new(body).flat_map(|frame| {
             let mut unsent_frame = Some(frame);
             stream::iter(std::iter::from_fn(move || {

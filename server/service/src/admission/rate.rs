@@ -24,8 +24,8 @@ const RECHECK_SECONDS: f64 = 0.1;
 const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, blocks its group for at most this many seconds.
 const MAX_DEBT_SECONDS: f64 = 5.0;
-/// A group counts as throttled for this long after a request has waited. Its rate limit is dropped after ten such windows without
-/// any work.
+/// A group counts as throttled for this long after a request has waited. The group's `RateLimit` is discarded after ten such
+/// windows without any work.
 const THROTTLED_WINDOW: Duration = Duration::from_secs(2);
 
 /// A class of work with its own token bucket.
@@ -56,8 +56,10 @@ pub enum Lane {
 pub(super) enum AddressLane {
     /// Frames, and calls that are not charged to a group.
     Traffic,
+    /// New connections to the API port.
     ApiConnections,
-    /// Separate from the API's connections, so that a health probe does not wait behind a flood of the API port.
+    /// New connections to the metrics port. They have their own lane, so that a health probe does not wait behind a flood of the
+    /// API port.
     MetricsConnections,
 }
 
@@ -151,7 +153,7 @@ impl RateLimit {
         self.quota.load(Relaxed) > 0 || self.fairness.ceiling().is_some()
     }
 
-    /// Returns the seconds until a lane is out of debt, or `None` if it has no debt.
+    /// Returns the seconds until a lane is out of debt, or `None` if it has no debt. A lane in debt is recorded as throttled.
     fn seconds_in_debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
         let rate = self.refill(&mut usage)?;
@@ -171,14 +173,15 @@ impl RateLimit {
         Some(seconds)
     }
 
-    /// Waits until a lane is out of debt. If the lane is throttled, returns its queue's guard. The next request waits until that
-    /// guard is dropped, so the caller can charge its cost first.
+    /// Waits until a lane is out of debt. If any request has recently had to wait in this lane, returns the guard of the lane's
+    /// queue. The next request waits until that guard is dropped, so the caller can charge its cost first.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
         self.wait_by_index(lane as usize).await
     }
 
     /// Like [`Self::wait`], with the index of a [`Lane`] or an [`AddressLane`].
     pub(super) async fn wait_by_index(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
+        // Without a rate, the request skips the queue.
         self.is_limited().then_some(())?;
         let queue_guard = Arc::clone(&self.queues[lane]).lock_owned().await;
         while let Some(seconds) = self.seconds_in_debt(lane) {
@@ -233,6 +236,7 @@ impl RateLimit {
         (usage.load(now), usage.is_throttled(now))
     }
 
+    /// Returns whether the rate limit has been unused for so long that it may be discarded.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         now - self.usage.lock().updated_at > 10 * THROTTLED_WINDOW
     }

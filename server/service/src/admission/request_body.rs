@@ -1,10 +1,11 @@
-//! Bounds the memory and the time that requests use while they are being received.
+//! Bounds the memory and the time that requests use while they are being received. The request dispatcher (`net::dispatch`) wraps
+//! request bodies in `RequestBody`.
 //!
-//! A message is buffered completely before a service sees it. Without a bound: 1. a client opens thousands of calls; 2. it sends
-//! all but one byte of a 4 MiB message on each; 3. the node runs out of memory, with all its groups.
+//! A message is buffered completely before a service sees it. Without a bound, a client could open thousands of calls, and send all
+//! but one byte of a 4 MiB message on each. The node would run out of memory, and all its groups would fail.
 //!
-//! A call with a single request is passed on only when the client has ended its stream. A decoded message can be fifty times as
-//! large as its encoding, so it must not stay in memory while the node waits for the client.
+//! The message of a call with a single request reaches the service only when the client has ended its stream.
+//! A decoded message can be fifty times as large as its encoding, so it must not stay in memory while the node waits for the client.
 //!
 //! This module also updates the connection's *balance*, the credit that limits its rate of frames (see [`super::address`]).
 
@@ -151,7 +152,8 @@ impl RequestBody {
         }))
     }
 
-    /// Converts a request for the router, and adds read-ahead and decompression where they are needed.
+    /// Converts a request for the router, and adds decompression if the request is compressed. A bidirectional stream also gets
+    /// read-ahead: the connection's task (`batches`) buffers the stream's bytes before the service asks for them.
     pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
         let (mut head, request_body) = request.into_parts();
         let call = Arc::clone(&request_body.call);
@@ -169,7 +171,7 @@ impl RequestBody {
 
     /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `completed_messages` messages.
     fn record_messages(&self, bytes: usize, completed_messages: usize) {
-        // Each message of a reflection stream is charged as a call of its own.
+        // Each message of a gRPC reflection stream is charged as a call of its own.
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest;
             (0..completed_messages)
@@ -179,7 +181,7 @@ impl RequestBody {
         }
     }
 
-    /// Ready with an error when the client has taken too long to send a message.
+    /// Returns `Ready` with an error when the client has taken too long to send a message.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         // A stream may be idle between two messages.
         if self.method.has_request_stream() && self.framing.received == 0 {
@@ -218,6 +220,7 @@ impl Body for RequestBody {
                 group.received_bytes.fetch_add(data.len() as u64, Relaxed);
             }
             let completed_messages = self.framing.feed(data);
+            // The length that the unfinished message's prefix announces, or zero while that prefix is incomplete.
             let announced_bytes =
                 self.framing.received + self.framing.missing_bytes() - PREFIX_BYTES;
             if self.method.is_etcd_api() && announced_bytes > self.call.message_bytes() {

@@ -27,11 +27,12 @@ use super::concurrency::ConcurrencyLimit;
 use super::progress::{PIECE_BYTES, Progress, ProgressTimes, STUCK_TIME};
 use crate::error::BackendError;
 
-/// Responses are counted in whole units of this size. Less is not worth counting, because any open call uses about as much.
+/// Responses are counted in whole units of this size. A smaller response is not counted, because any open call uses about as much.
 const UNIT_BYTES: usize = 4 << 10;
 /// The amount that a group may always reserve, whatever other groups have reserved.
 const FLOOR_BYTES: usize = 64 << 10;
-/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
+/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value, so it also
+/// separates single-key reads from large ranges.
 const WRITE_BYTES: usize = 2 << 20;
 /// How long the read at the head of the queue may block the others before it moves to the back.
 const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 pub struct ResponseBudget {
     /// The main budget, which all responses use first.
     main_budget: Arc<Budget<GroupId>>,
-    /// The fallback for responses to writes, which a client cannot request again.
+    /// The budget for responses to writes when `main_budget` is exhausted. A client cannot request such a response again.
     write_fallback: Arc<Budget<GroupId>>,
     /// The budget for reads that exceed a group's share of `main_budget`.
     large: Arc<Budget<GroupId>>,
@@ -63,7 +64,7 @@ pub struct ResponseReservation(Arc<ReservedMemory>);
 #[derive(Debug)]
 struct ReservedMemory {
     reservation: Reservation<GroupId>,
-    /// Records when the client reads, so that a slow client can be told from one that has stopped.
+    /// Records when the client reads, which distinguishes a slow client from a client that has stopped reading.
     progress: Progress,
     /// The reservation in the main budget that a large read needs in addition.
     _deposit: Option<Reservation<GroupId>>,
@@ -133,7 +134,7 @@ impl ResponseBudget {
         Progress { group, times }
     }
 
-    /// Starts an empty reservation for a response.
+    /// Starts an empty reservation in the main budget, for a response whose size is not known yet.
     pub fn begin(&self, group: GroupId) -> PartialResponse {
         PartialResponse {
             reservation: self.main_budget.empty_reservation(group),
@@ -158,7 +159,8 @@ impl ResponseBudget {
         }
     }
 
-    /// Waits until the budget can hold a response of `bytes`, and reserves it.
+    /// Waits until the budget can hold a response of `bytes`, and reserves that memory. Fails if the group's clients have stopped
+    /// reading their responses.
     pub(crate) async fn wait_for(
         &self,
         group: GroupId,
@@ -185,7 +187,8 @@ impl ResponseBudget {
                 }
                 let previously_reserved =
                     std::mem::replace(&mut reserved_bytes, self.main_budget.reserved_by(group));
-                // Refuse the read if its group keeps at least half of its share reserved, and its clients read nothing.
+                // The read is refused if its group has kept the same amount, at least half of its share (`most`), reserved for
+                // `STUCK_TIME`, and the group's clients have read nothing in that time.
                 if reserved_bytes != previously_reserved || reserved_bytes < self.most() / 2 {
                     last_change_at = Instant::now();
                 } else if last_change_at.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
@@ -245,7 +248,7 @@ impl ResponseBudget {
         Some(counted(response, reservation))
     }
 
-    /// Reserves memory for watch events. Returns `None` if the budget has too little left.
+    /// Reserves memory ("room") for watch events. Returns `None` if the budget has too little left.
     ///
     /// The reservation is capped at a quarter of a group's share, because a client cannot split oversized events into pages. A
     /// large reservation must leave a sixty-fourth of the share free, so that stuck watchers do not starve the others.
@@ -271,13 +274,15 @@ impl PartialResponse {
         self.bytes <= self.limit() && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
     }
 
+    /// Returns the largest size that this response may reach in any budget.
     fn limit(&self) -> usize {
         self.large
             .as_ref()
             .map_or(self.max_bytes, |large| large.max_bytes)
     }
 
-    /// Grows the reservation to `bytes`. A large response leaves some of its group's share for single-key reads.
+    /// Grows the reservation to `bytes`, and returns whether the budget allowed it. A large response must leave part of its group's
+    /// share free for single-key reads.
     fn reserve(&mut self, bytes: usize) -> bool {
         if bytes > self.max_bytes && !self.move_to_large(bytes) {
             return false;
@@ -291,7 +296,8 @@ impl PartialResponse {
         self.reservation.grow_leaving(bytes, headroom)
     }
 
-    /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither.
+    /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither. Returns whether
+    /// the response has moved.
     fn move_to_large(&mut self, bytes: usize) -> bool {
         let fits = |large: &mut LargeReservation| {
             let has_both =
@@ -314,6 +320,7 @@ impl PartialResponse {
     pub(crate) fn wanted(&self) -> Option<usize> {
         // The final size is not known yet, so the retry reserves a margin.
         let wanted = self.bytes + self.bytes / 8 + self.reservation.amount();
+        // The margin is capped by the smallest limit that the response still fits, so the margin alone never makes a read large.
         let max_bytes = [self.max_bytes, self.limit()]
             .into_iter()
             .find(|max_bytes| self.bytes <= *max_bytes)?;

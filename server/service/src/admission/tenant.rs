@@ -26,7 +26,8 @@ pub struct Tenant {
     pub bucket: RateLimit,
     /// The event counters of the group's watches. The entry of an ended watch is removed later.
     watches: Mutex<Vec<Weak<WatchCount>>>,
-    /// The local replica has applied every entry that was committed before this time.
+    /// The start time of the last linearizable read that confirmed the local replica as current for cost estimates. The replica has
+    /// applied every entry that was committed before this time.
     pub confirmed: Mutex<Option<Instant>>,
 }
 
@@ -39,7 +40,7 @@ impl PendingCost {
     pub async fn add(&mut self, tenant: &Tenant, Cost(units): Cost) {
         self.0 += units;
         if self.0 >= 1.0 {
-            // The lane says which kind of work waits for the rate limit.
+            // A lane is a class of work with its own token bucket.
             tenant.bucket.pay(Lane::Watches, Cost(self.0)).await;
             self.0 = 0.0;
         }

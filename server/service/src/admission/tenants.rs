@@ -1,10 +1,12 @@
 //! Admits the requests of each group (a tenant) under its rate limit and memory budget, and records their timing.
+//! `groups::gate` calls `Tenants::admit` before it proposes a write or reads.
 //!
 //! ```text
 //! request ─▶ wait while the group exceeds its rate ─▶ permit ─▶ write or read ─▶ the dropped permit records the timing
 //! ```
-//! Work is counted in request units ([`Cost`]). A group's rate is the lower of its configured rate and the [`fairness`] ceiling.
-//! That ceiling throttles the busiest groups while the node is saturated, to protect the smaller ones.
+//! Work is counted in request units ([`Cost`]), where one unit is about one small put. A group's rate is the lower of its configured
+//! rate and the [`fairness`] ceiling. That ceiling is a node-wide rate limit, which throttles the busiest groups while the node is
+//! saturated, to protect the smaller groups.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -28,6 +30,7 @@ use crate::telemetry::traces::{Kind, Traces};
 
 /// How long a request waits for its group's rate limit before it is refused.
 const MAX_WAIT: Duration = Duration::from_secs(30);
+/// The interval at which the state of idle groups and addresses is removed.
 const CLEANUP_PERIOD: Duration = Duration::from_secs(2);
 /// The interval at which the fairness ceiling is adjusted.
 const DECISION_PERIOD: Duration = Duration::from_millis(100);
@@ -35,11 +38,11 @@ const DECISION_PERIOD: Duration = Duration::from_millis(100);
 const PROTECTED_GROUPS: usize = 3;
 /// The minimum interval between two warnings about throttled addresses.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
-/// Smaller requests are not counted against their group's memory.
+/// Requests below this size are not counted against their group's memory. Responses below it are not charged to the rate limit.
 const SMALL_BYTES: usize = 4 << 10;
 /// The minimum memory that is charged for a watch or a lease renewal.
 const ITEM_BYTES: usize = 512;
-/// The number of addresses that get a rate limit of their own. All further ones share that of [`OTHER_ADDRESSES`].
+/// The number of addresses that get a rate limit of their own. All further addresses share the limit of [`OTHER_ADDRESSES`].
 const MAX_ADDRESSES: usize = 16 << 10;
 const OTHER_ADDRESSES: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
@@ -65,6 +68,7 @@ pub struct Permit<'a> {
     kind: Kind,
     /// The times at which the request finished each stage.
     pub timeline: Arc<Timeline>,
+    /// True until `succeed` is called, so that a permit that is dropped early records a failure.
     has_failed: bool,
     _memory: Reservation<GroupId>,
     /// In a throttled group, blocks the next request of the same `lane` until this one has ended.
@@ -169,7 +173,7 @@ impl Tenants {
     /// Like [`Self::room_in_stream`], for a watch. Watches are long-lived, so they must leave some memory for
     /// writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
-        // A sixty-fourth of the group's share must stay free.
+        // A sixty-fourth of the most that one group may reserve must stay free.
         self.room_in_stream(group, bytes).filter(|_| {
             self.memory
                 .can_take(group, self.memory.max_per_holder() / 64)
@@ -190,7 +194,8 @@ impl Tenants {
         all
     }
 
-    /// Throttles the heaviest users while `is_saturated` returns true and smaller groups share the node. Never returns.
+    /// Throttles the busiest groups and addresses while `is_saturated` returns true and smaller groups share the node.
+    /// Never returns.
     pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
@@ -210,7 +215,7 @@ impl Tenants {
         self.memory.resize(request_bytes);
     }
 
-    /// Periodically removes the state of idle groups and addresses, and logs a throttled address. Never returns.
+    /// Runs the periodic cleanup: removes the state of idle groups and addresses, and logs a throttled address. Never returns.
     pub async fn tend(&self) {
         let mut last_warning_at = None::<Instant>;
         loop {
@@ -259,8 +264,8 @@ impl Permit<'_> {
         self.tenant.bucket.charge(self.lane, cost);
     }
 
-    /// Makes a scan wait for the rate limit again, because many scans may have been admitted before the first one's
-    /// cost was known.
+    /// Makes a scan (a read of many keys) wait for the rate limit again, because many scans may have been admitted before the
+    /// cost of the first scan was known.
     ///
     /// In a throttled group, the next scan waits until this one has ended.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {

@@ -1,4 +1,5 @@
-//! `multiraft.admin.v1.Admin`: the operator's calls to a node.
+//! Implements the gRPC service `multiraft.admin.v1.Admin`, which has the operator's calls to a node. Each handler converts its
+//! request, and passes it to `Operations`, which does the work.
 
 use std::sync::Arc;
 
@@ -26,7 +27,8 @@ use crate::groups::{NodeParts, convert};
 use crate::operations::lifecycle::{BootstrapMode, Refusals};
 use crate::operations::{OnRefusal, Operations};
 
-/// The metadata key that marks an export from a replica with the CORRUPT alarm. An operator may still need its data.
+/// The metadata key that marks an export from a replica with etcd's CORRUPT alarm. Such a replica can be exported, because an
+/// operator may still need its data.
 pub const CORRUPT_EXPORT: &str = multiraft_server_client::export::CORRUPT;
 
 /// The `Admin` service of a running node.
@@ -52,7 +54,7 @@ impl Admin for AdminService {
         request: Request<BootstrapGroupsRequest>,
     ) -> Reply<BootstrapGroupsResponse> {
         let groups = parse_group_configs(request.into_inner().groups, convert::new_group)?;
-        // `Lifecycle` starts and stops this node's replicas.
+        // `Lifecycle` starts and stops this node's replicas. `Bulk` does not wait until the cluster's metadata records the groups.
         let lifecycle = self.0.lifecycle();
         let refused = encode_refusals(&lifecycle.bootstrap(groups, BootstrapMode::Bulk).await);
         Ok(Response::new(BootstrapGroupsResponse { refused }))
@@ -151,6 +153,7 @@ impl Admin for AdminService {
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<Self::ExportStream> {
         let group = convert::group_id(request.get_ref().group_id)?;
+        // With this metadata key, the client accepts an export that no quorum has confirmed as current.
         let may_be_stale = request.metadata().contains_key(UNCONFIRMED);
         let export = self.0.export(group, may_be_stale).await?;
         let mut response = Response::new(export.parts);

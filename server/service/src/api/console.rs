@@ -1,4 +1,4 @@
-//! `multiraft.console.v1.Console`: the service behind the web console.
+//! Implements the gRPC service `multiraft.console.v1.Console`, which the web console calls. The handlers delegate to `Console`.
 
 mod http;
 
@@ -22,10 +22,11 @@ pub mod merge {
     pub use crate::console::merge::{is_directory, unpack};
 }
 
+/// The `Console` service of a running node.
 pub(crate) struct ConsoleService(pub Arc<Console>);
 
 impl ConsoleService {
-    /// Returns the caller's role on this node. A caller without one gets the lowest role.
+    /// Returns the caller's role on this node. A caller without an assigned role gets the lowest role.
     fn role<T>(&self, request: &Request<T>) -> Result<Role, Status> {
         // The gate checks each client's identity and permissions.
         let role = self.0.node().gate.role(request.extensions())?;

@@ -5,9 +5,10 @@
 //! together.
 //!
 //! The free memory is computed from the estimated index sizes, which fall after a compaction even if the allocator keeps the
-//! pages. The kernel's figure can only lower the result. It accounts for memory that no estimate covers.
+//! pages. The available memory that the kernel reports can only lower the result. That figure accounts for memory that no estimate
+//! covers.
 //!
-//! The functions here read no clock and do no I/O.
+//! The node's periodic memory task (`tasks::memory`) calls `decide`. The functions here read no clock and do no I/O.
 //!
 //! An index is loaded into memory only while its group is in use. In a [`Footprint`], `resident_bytes` is the memory that the index
 //! uses now, and `loaded_bytes` is the memory that it uses when it is loaded.
@@ -92,12 +93,12 @@ impl Memory {
         self.estimated_free_bytes().min(self.measured_free_bytes())
     }
 
-    /// Returns whether no further index may be loaded. That blocks reads too, so both the estimate and the kernel
-    /// must show a shortage.
+    /// Returns whether no further index may be loaded. A group whose index cannot be loaded serves no reads either, so both the
+    /// estimate and the kernel must show a shortage.
     ///
-    /// One exception applies: the kernel's figure alone decides when the kernel is about to kill the node. The estimate misses this
-    /// case: 1. the allocator keeps the pages of unloaded indexes; 2. other threads load the indexes again, into new pages; 3. the
-    /// node uses twice the estimated memory.
+    /// One exception applies: the kernel's figure alone decides when the kernel is about to kill the node. The estimate can miss
+    /// that shortage, because the allocator keeps the pages of unloaded indexes. If other threads load those indexes again, into new
+    /// pages, the node uses twice the estimated memory.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
         (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
@@ -108,8 +109,8 @@ impl Memory {
 /// Returns the index size up to which a group is never stopped, even without free memory.
 ///
 /// An eighth of the capacity is a pool for this exemption, and each loaded group gets an equal part of it. While the kernel has
-/// memory, groups that are much smaller than the largest one may share the whole pool. Otherwise: 1. large groups grow one after
-/// another; 2. they are all loaded again at once, and take all free memory; 3. an unrelated small group is stopped.
+/// memory, groups that are much smaller than the largest one may share the whole pool. This protects a small group from being
+/// stopped when large groups, which have grown one after another, are all loaded again at once and take all free memory.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let exempt_pool_bytes = memory.capacity_bytes() / 8;
     let resident = groups
@@ -139,7 +140,8 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
 /// Computes the stops and the warning. An unloaded index is evaluated as if it were loaded, but does not count
 /// against other groups.
 ///
-/// Otherwise: 1. a stopped group becomes idle, and is unloaded; 2. its stop ends; 3. it grows a little each time it is loaded.
+/// If unloaded indexes were ignored, a group's stop would end whenever the group became idle and was unloaded. The group could then
+/// grow a little each time it is loaded.
 pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -> Verdict {
     let capacity = memory.capacity_bytes();
     // A stop or a warning ends only with this much additional free memory, so that it does not flap.
@@ -156,6 +158,7 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -
     let mut is_memory_low = all_bytes + hysteresis(previous.warning.is_some()) > capacity;
     for tenant in tenants.clone() {
         let unloaded_bytes = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
+        // A group is not stopped while its index and all loaded indexes fit into the guaranteed memory.
         if memory.index_bytes + unloaded_bytes <= memory.guaranteed_bytes() {
             continue;
         }

@@ -1,6 +1,6 @@
-//! Requests with `grpc-encoding: gzip` are decompressed before a service sees them.
+//! Decompresses requests with `grpc-encoding: gzip` before a service sees them. `RequestBody::for_router` adds this step.
 //!
-//! The decompressed bytes count against the client's memory budget. The decompression time counts against its rate limit.
+//! The decompressed bytes count against the client's memory budget. The decompression time counts against the client's rate limit.
 //! Tonic's own decompression would count neither.
 
 use std::io::{self, Write};

@@ -1,5 +1,5 @@
 //! Reads a request stream into a buffer before its service asks for the data, so that all its bytes count against the memory
-//! budget.
+//! budget. `RequestBody::for_router` adds this buffer to bidirectional streams.
 //!
 //! Without this, a client could exhaust the node's memory:
 //! 1. The client reads no responses, so its watch stream stops taking requests.
@@ -47,7 +47,7 @@ struct Buffer {
     service_waker: Option<Waker>,
 }
 
-/// The side that fills a buffer. It is dropped with its connection, which ends the stream with an error.
+/// The handle that fills a buffer. It is dropped when the connection ends, and then ends an unfinished stream with an error.
 struct BufferWriter(Arc<Mutex<Buffer>>);
 
 impl Drop for BufferWriter {
@@ -71,7 +71,7 @@ impl ReadAhead {
         let (reader, reader_abort_handle) = abortable(poll_fn(move |cx| {
             let BufferWriter(writer) = &writer;
             loop {
-                // The body adds these bytes to its memory reservation.
+                // `request_body` adds the buffered bytes to its memory reservation.
                 request_body.unread_bytes = writer.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut request_body).poll_frame(cx));
                 if writer.lock().push(frame) {
