@@ -6,7 +6,8 @@
 //! The last voter with data cannot be removed by another member, and must leave by itself. The procedure therefore first chooses a
 //! voter with data to be the last, and sends all calls to it. Calls through any other member would leave one replica running.
 //!
-//! The API calls a voter `Member`, and a learner `Observer`. A `Target` is a connection to a node, with that node's status.
+//! In the API, a `Member` is a voter with data, a `Witness` is a voter without data, and an `Observer` is a learner. A `Target` is a
+//! connection to a node, with that node's status. `Client::answer` waits for the response to a call, up to the client's timeout.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +30,9 @@ pub async fn delete(
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
     let last = find_last_member(client, group_id, options).await?;
     let name = replica(&last.status, group_id).map_or("", |group| &group.name);
-    // The name is removed first, which ends the clients' streams. Otherwise they would resume in the next group with that name,
-    // because a removed member cannot tell a deletion from a move. A failure is ignored: a full disk refuses this step, and must
-    // not prevent the deletion.
+    // Removing the name first ends the clients' streams for good. Without this step, a removed member could not tell the deletion
+    // from a move of its replica, and the streams would resume in the next group with that name. A failure is ignored, because a
+    // node with a full disk refuses this step and the deletion must still work.
     if !name.is_empty() {
         // `name_group` takes the old name and then the new one.
         name_group(&last.client, group_id, name, "").await.ok();
@@ -55,7 +56,7 @@ pub async fn delete(
     Ok(())
 }
 
-/// Removes all other members, and then makes the last one leave.
+/// Removes the members in `others`, and then makes the node of `client` leave. `what` names the operation in error messages.
 async fn remove_all_members(
     what: &'static str,
     client: &Client,
@@ -116,6 +117,7 @@ async fn find_last_member(
     })
 }
 
+/// Whether the node that has sent `status` has finished joining the group, and is a voter with data in it.
 fn is_voter_with_data(status: &StatusResponse, group_id: u32) -> bool {
     let present = replica(status, group_id).filter(|group| group.role() != Role::Joining);
     let mut members = present.into_iter().flat_map(|group| &group.members);
@@ -137,10 +139,10 @@ fn removal_order(status: &StatusResponse, group_id: u32) -> Vec<u32> {
     others
 }
 
-/// Deletes a new group from the nodes that have `started` it, after its creation has failed with `refusal`. Returns the error to
-/// report.
+/// Deletes a new group whose creation has failed with `refusal`. `started` has the nodes that have already bootstrapped the group.
+/// Returns `refusal`, or an error that names the remaining replicas if the deletion fails too.
 ///
-/// This is safe only for a group that has a newly drawn id and never had a name, because no client can refer to such a group.
+/// This is safe only for a group that has a new random id and never had a name, because no client can refer to such a group.
 pub(super) async fn roll_back(
     started: &[Target],
     group: &GroupConfig,
@@ -190,8 +192,8 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
     remove_all_members("create", &last.client, group_id, others, drop).await
 }
 
-/// Makes a node the only member of a new group, by a quorum recovery. This loses no write: less than a quorum has started the
-/// group, so it never had a leader.
+/// Makes a node the only member of a new group, by a quorum recovery (a forced membership change). This loses no write: less than
+/// a quorum has started the group, so the group never had a leader.
 async fn recover_as_only_member(client: &Client, group_id: u32) -> Result<(), Error> {
     let status = client.status(&[group_id.into()]).await?;
     let Some(replica) = replica(&status, group_id) else {

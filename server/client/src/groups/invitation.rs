@@ -1,4 +1,5 @@
-//! An invitation is a placeholder member. It is added to a group by its address alone, before its node runs.
+//! Generates and recognises the node ids of invitations. An invitation is a placeholder member that is added to a group by its
+//! address alone, before its node runs. The real node replaces the placeholder when it joins.
 //!
 //! The placeholder is a learner with a random node id, so a wrong address does not affect the quorum. The lowest bit of that id
 //! encodes the role that the member will get.

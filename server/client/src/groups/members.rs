@@ -1,6 +1,7 @@
-//! Adds a node to a group, and checks that a node may leave one.
+//! Adds a node to a group (`group add`), and checks that a node may leave a group (`group leave`).
 //!
-//! The API calls a voter `Member`, and a learner `Observer`.
+//! The API calls a voter `Member`, and a learner `Observer`. `Client::answer` waits for the response to a call, up to the client's
+//! timeout.
 
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::node::member_config::Role;
@@ -39,8 +40,8 @@ impl NewMember {
         Ok(Self { client, member })
     }
 
-    /// Checks the node for a group that has its own client port. Fails if another group on the node uses that port, or if the
-    /// node's version is too old.
+    /// Checks that the node can serve `group`, which has a dedicated client port. Fails if another group on the node uses that
+    /// port, or if the node's version is too old.
     async fn check_port(&self, group: &GroupStatus) -> Result<(), Error> {
         let (node, port) = (self.client.status(&[]).await?, group.port);
         let other = node
@@ -82,7 +83,8 @@ impl NewMember {
     }
 }
 
-/// Makes the node at `endpoint` join a group of which `member` has a replica. Returns the new member's entry in the membership.
+/// Makes the node at `endpoint` join a group. `member` is a client of a node that already has a replica of that group. Returns the
+/// new member's entry in the membership.
 pub async fn add(
     member: &Client,
     group_id: u32,
@@ -137,7 +139,7 @@ pub async fn own_member(
     Ok(member)
 }
 
-/// Fails if this node is the last member of the group, because leaving would delete the group's data.
+/// Fails if the node of `client` is the last member of the group, because leaving would delete the group's data.
 pub async fn check_not_last(client: &Client, group: u32) -> Result<(), Error> {
     let groups = match client.status(&[group.into()]).await {
         Ok(status) => status.groups,

@@ -1,4 +1,5 @@
-//! Procedures on groups that take several calls, often to several nodes. Each one can be repeated after a failure.
+//! Procedures that administer Raft groups. Each procedure takes several calls, often to several nodes, and can be repeated after a
+//! failure.
 
 mod create;
 mod decommission;

@@ -1,4 +1,5 @@
-//! Looks up and changes the names of groups, and draws random ids for named groups.
+//! Looks up and changes the names of groups, and chooses random ids for named groups. The procedures that create, import and rename
+//! groups call this module.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +28,10 @@ pub(super) async fn find_named(
     find_group(|group| group.name == name, known, options, warning_for).await
 }
 
-/// Finds a group on the `known` nodes, on their peers, or on any node of their directory (the cluster's metadata group).
-/// `warning_for` builds the warning for a peer that does not respond.
+/// Finds a group that passes `is_wanted`, first in the `known` statuses and then on the other nodes.
+///
+/// The other nodes are those that the directory (the cluster's metadata group) lists. Without a directory, they are the peers of the
+/// `known` nodes. `warning_for` builds the warning for a node that does not respond.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
     known: &[&StatusResponse],
@@ -71,7 +74,8 @@ pub(super) async fn find_group(
     Ok(None)
 }
 
-/// Returns the id for a new group on this node: the given id, or a random one for a name. Fails if the name is taken.
+/// Returns the id for a new group on the node of `client`. If `group` is an id, that id is returned. If `group` is a name, the id is
+/// random, and the call fails if the name is taken.
 pub async fn new_id(client: &Client, group: &GroupRef, options: &Options) -> Result<u32, Error> {
     let name = match group {
         GroupRef::Id(group) => return Ok(group.0),
@@ -134,6 +138,7 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
     let known: Vec<_> = statuses.iter().collect();
     let group_id = client.group_id(group).await;
     if let Some(other) = find_named(new_name, &known, options).await? {
+        // The group already has the new name, so a repeated command succeeds.
         if group_id.is_ok_and(|group_id| group_id == other.group_id) {
             return Ok(other.group_id);
         }

@@ -70,7 +70,7 @@ pub async fn port_addresses(
     if port == 0 {
         return Ok(Vec::new());
     }
-    // If the cluster has a directory (a metadata group), the peers are reached through this node.
+    // If the cluster has a directory (a metadata group), the node of `client` forwards the calls to its peers.
     let directory = Directory::at("set", client, options).await.ok();
     let local_status = wait_until_opened(client, group_id, port).await?;
     let mut members = vec![Ok(local_status.clone())];
@@ -100,7 +100,8 @@ pub async fn port_addresses(
     Ok(addresses)
 }
 
-/// Returns a node's status of the group once the node has tried to open the port. A witness opens no port, and is not waited for.
+/// Polls a node's status of the group until the node has tried to open the port, or `OPEN_TIMEOUT` has passed. Returns the last
+/// status. A witness opens no port, so its first status is returned at once.
 async fn wait_until_opened(
     client: &Client,
     group_id: u32,

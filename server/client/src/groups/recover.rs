@@ -1,4 +1,5 @@
-//! Recovers a group that has permanently lost its quorum. The operator first gets a plan, and then confirms it.
+//! Recovers a group that has permanently lost its quorum. `group recover-quorum` first shows a plan, and executes it when the
+//! operator confirms it.
 //!
 //! The *survivors* are the members that remain. In the API's roles, a `Member` is a voter, an `Observer` is a learner, and a
 //! `Witness` votes but stores no data.
@@ -14,7 +15,7 @@ use multiraft_proto::node::member_config::Role as MemberRole;
 
 use crate::{Client, Error, GroupRef, Options, Survey};
 
-/// The steps of a recovery.
+/// What a recovery will do: which members stay, which of them leads, and which members are removed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Plan {
@@ -111,8 +112,8 @@ fn has_data(replica: &GroupStatus) -> bool {
     )
 }
 
-/// Returns a survivor whose membership differs from that of the chosen survivor (at index `best`), and under which it could win an
-/// election without the chosen survivor's vote.
+/// Returns the id of a rival of the chosen survivor, which is at index `best`. A rival is a survivor that knows a different
+/// membership, and could win an election under that membership without the chosen survivor's vote.
 ///
 /// Such a rival makes the recovery unsafe. In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so
 /// both nodes would commit entries at the same indexes.
@@ -184,7 +185,8 @@ impl Plan {
                 longer.last_index, longer.last_term
             ));
         }
-        // A witness with a more complete log refuses its vote, but cannot supply the entries.
+        // Any survivor that is still ahead has no data. Such a witness would refuse to vote for the chosen survivor, and cannot
+        // supply the missing entries.
         if let Some((witness, ahead)) = survivor_replicas
             .iter()
             .find(|(_, r)| last_entry(r) > last_entry(replica))
@@ -316,7 +318,7 @@ mod tests {
 
     /// Plans a recovery in which survivor 3 has the most complete log, and survivors 1 and 2 still have a former membership.
     ///
-    /// `roles` are the roles of nodes 1 to 3 in that membership. `last_indexes` are the ends of the logs of nodes 1 and 2.
+    /// `roles` are the roles of nodes 1 to 3 in that membership. `last_indexes` are the last log indexes of nodes 1 and 2.
     fn with_former_membership(
         roles: [MemberRole; 3],
         last_indexes: [u64; 2],

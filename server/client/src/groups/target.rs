@@ -1,4 +1,4 @@
-//! A client of one node, together with that node's status. The procedures that administer groups use one for each node.
+//! A client of one node, together with that node's status. The procedures that administer groups keep a `Target` per node.
 
 use multiraft_proto::admin::{GroupStatus, StatusResponse};
 
@@ -31,6 +31,7 @@ pub(super) fn replica(status: &StatusResponse, group_id: u32) -> Option<&GroupSt
 
 /// Connects to the node at `endpoint`, and fetches its status.
 pub(super) async fn target(endpoint: &str, options: &Options) -> Result<Target, Error> {
-    // `connect_named` treats the address as one that a node has reported: it sends the token only to configured endpoints.
+    // The address may come from a node's status. With an auth token, `connect_named` therefore refuses any address that the operator
+    // has not listed as an endpoint.
     Target::of(Client::connect_named(endpoint, options).await?).await
 }
