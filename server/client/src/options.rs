@@ -14,7 +14,7 @@ pub struct Options {
     pub endpoints: Vec<String>,
     /// The time limit of a connection attempt and of each call. Default: 5 s, or 70 s for calls that change a group.
     pub timeout: Option<Duration>,
-    /// The CA certificates that verify the nodes, as PEM. With them, endpoints without a scheme use TLS.
+    /// The CA certificates that verify the nodes, as PEM. If this is set, endpoints without a scheme use TLS.
     pub cacert: Option<PathBuf>,
     /// The client's certificate and its key, as PEM.
     pub identity: Option<(PathBuf, PathBuf)>,

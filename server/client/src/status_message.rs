@@ -1,8 +1,8 @@
 //! Recognises the gRPC errors that can only be identified by their message text.
 //!
-//! Each of them shares its status code with unrelated errors. They come from tonic or from earlier releases, so no metadata can be
-//! added to them. [`crate::etcd_error`] matches the text of etcd's errors for the same reason. No other code in this crate depends
-//! on the text of a status.
+//! Each of these errors shares its status code with unrelated errors. They come from tonic or from nodes of earlier releases, so no
+//! metadata can be added to them. [`crate::etcd_error`] matches the text of etcd's errors for the same reason. No other code in this
+//! crate depends on the text of a status.
 
 use tonic::{Code, Status, TimeoutExpired};
 

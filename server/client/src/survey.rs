@@ -1,4 +1,4 @@
-//! Fetches the status of the nodes at all endpoints.
+//! Fetches the status of the nodes at all endpoints, for the procedures that need to see more than one node.
 
 use multiraft_proto::admin::StatusResponse;
 
@@ -15,7 +15,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// Asks the nodes at all endpoints. Each one that does not respond causes a warning.
+    /// Asks the nodes at all endpoints. Each node that does not respond causes a warning.
     ///
     /// # Errors
     /// The last failure, if no node responds.

@@ -66,7 +66,8 @@ pub fn group_label(group_id: u32, name: &str) -> String {
     }
 }
 
-/// Formats a node id, with the role unless the node is a voter.
+/// Formats a node id, followed by its role unless that is `Member` (a voter with data). An `Observer` is a learner, and a `Witness`
+/// is a voter without data.
 fn member_text(member: &MemberConfig) -> String {
     match MemberRole::try_from(member.role) {
         Ok(MemberRole::Member) => member.node_id.to_string(),

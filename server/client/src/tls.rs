@@ -1,4 +1,4 @@
-//! TLS for connections to nodes and to etcd.
+//! Builds the TLS settings for the client's connections to nodes and to etcd.
 
 use std::error::Error as _;
 use std::path::Path;
@@ -39,9 +39,10 @@ pub fn client_tls(
     Ok(tls)
 }
 
-/// TLS for the connections of a command.
+/// The TLS settings for all connections that one command opens.
 ///
-/// Unlike [`client_tls`] alone, it accepts a server whose certificate is also a CA certificate, as etcd's clients do.
+/// Like etcd's clients, these settings accept a server whose certificate is also a CA certificate. The configuration from
+/// [`client_tls`] alone rejects such a server.
 pub struct ClientTls {
     config: ClientTlsConfig,
     /// The custom verifier for `--cacert`. Without one, tonic verifies the server.
@@ -83,6 +84,7 @@ impl ClientTls {
             Some(verifier) => endpoint.tls_config_with_verifier(config, verifier),
             None => endpoint.tls_config(config),
         };
+        // The TLS library's errors for an unusable client certificate or key do not say what is supported, so that is added here.
         secured.map_err(
             |error| match error.source().and_then(|cause| cause.downcast_ref()) {
                 Some(cause @ TlsError::InvalidCertificate(_)) => {

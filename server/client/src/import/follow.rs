@@ -81,7 +81,7 @@ impl Target {
     }
 }
 
-/// Replays the changes of an etcd in a group.
+/// Replays the changes of an etcd in a group. Despite its name, this is an ordinary client and not a Raft follower.
 pub struct Follower {
     target: Target,
     /// The group as the operator has named it, for messages.
@@ -93,11 +93,12 @@ pub struct Follower {
     leases: Leases,
     /// The leases that were granted with a guessed TTL, because they had already ended in the etcd.
     guessed_leases: BTreeSet<i64>,
-    /// The cached connection to the etcd for TTL lookups. Each event of a guessed lease causes a lookup.
+    /// The cached connection to the etcd for TTL lookups. Each event that uses one of `guessed_leases` causes a lookup.
     lease_link: Option<Link>,
-    /// The first notification ends the replication after the etcd's last change. A second one aborts it.
+    /// The stop signal. The first notification starts the final catch-up, which replays the etcd's remaining changes and then ends
+    /// the replication. A second notification aborts that catch-up.
     pub stop: Arc<Notify>,
-    /// Receives the group's revision, and the number of revisions that it lacks.
+    /// Receives the group's revision, and the number of revisions by which the group is behind the etcd.
     pub on_progress: fn(i64, i64),
     /// The group's current revision.
     group_revision: i64,
@@ -157,7 +158,7 @@ impl Follower {
     async fn final_catch_up(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut report_timer = tokio::time::interval(REPORT_PERIOD);
         let mut is_source_idle = false;
-        // The time at which the group first caught up. Each warning resets it.
+        // The time at which the group first caught up. It is reset with each warning that the etcd still changes.
         let mut caught_up_at: Option<Instant> = None;
         loop {
             let last = self.newest_in_source().await?;
@@ -216,7 +217,7 @@ impl Follower {
         }
     }
 
-    /// Synchronises the leases a last time, and renews them all, so that their owners have time to switch to the group.
+    /// Synchronises the leases a last time. Then renews them all, so that the clients that hold them have time to switch to the group.
     async fn finish_leases(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while let Err(failure) = self.sync_leases().await {
@@ -240,7 +241,7 @@ impl Follower {
         }
     }
 
-    /// Reports how far the group is behind, if a report is due.
+    /// Reports how far the group is behind. While the group stays up to date, it reports only once per `IDLE_REPORT_PERIOD`.
     fn report_progress(&mut self) {
         let is_behind = self.group_revision < self.newest;
         let must_report = self.last_report.is_none_or(|(reported_at, was_behind)| {
@@ -294,6 +295,7 @@ impl Follower {
                 .send_until_applied(revision, ReplayRequest::Txn(txn))
                 .await;
         }
+        // The events do not fit one transaction. They may be the deletions of a revoked lease.
         if let Some(lease) = self.revoked_lease(events).await? {
             self.send_until_applied(revision, ReplayRequest::Revoke(lease))
                 .await?;
@@ -301,7 +303,7 @@ impl Follower {
             self.guessed_leases.remove(&lease);
             return Ok(());
         }
-        // The revision has too many changes for one transaction, so adjacent deletions are merged into ranges.
+        // As a last resort, adjacent deletions are merged into ranges, which may make the events fit one transaction.
         let deleted = || events.iter().filter(|event| is_deletion(event)).map(key_of);
         let (first, last) = (deleted().min(), deleted().max());
         let end = [&last.unwrap_or_default()[..], b"\0"].concat();
@@ -317,8 +319,8 @@ impl Follower {
             .await
     }
 
-    /// Returns the lease whose keys are exactly those that the events delete, if there is one. Revoking it can delete more keys
-    /// at once than a transaction can.
+    /// Returns the lease whose keys are exactly those that the events delete, if there is one. A revocation can delete more keys
+    /// in one revision than a transaction can.
     async fn revoked_lease(&mut self, events: &[Event]) -> Result<Option<i64>, Error> {
         if !events.iter().all(is_deletion) {
             return Ok(None);
@@ -366,10 +368,10 @@ impl Follower {
                     }
                     self.revision().await?
                 }
-                // The group's revision shows whether the request has taken effect.
+                // The outcome is unknown. The group's revision shows whether the request has taken effect.
                 Err(status) if is_transient(&status) => {
                     if status.code() == Code::ResourceExhausted {
-                        // A group at its quota accepts hardly any put until it is compacted.
+                        // A group that has reached its storage quota refuses almost all puts until it is compacted.
                         self.compact().await.ok();
                     }
                     self.recover_from_transient(&status).await?;
@@ -396,7 +398,8 @@ impl Follower {
         Ok(response.header.map_or(0, |header| header.revision))
     }
 
-    /// Returns the error for an unexpected revision, which shows that another client writes to the group.
+    /// Returns the error for a group that has `reached` another revision than the expected `revision`. This shows that another client
+    /// writes to the group.
     fn foreign_write_error(&self, reached: i64, revision: i64) -> Error {
         self.refuse(&format!(
             "it is at revision {reached} and not at {revision}: somebody else writes to it. It is no copy any more; \
@@ -412,6 +415,7 @@ impl Follower {
         ))
     }
 
+    /// Returns the error that ends the import, with the group's name and the reason `why`.
     fn refuse(&self, why: &str) -> Error {
         refused(format!("group {}: {why}", self.display_name))
     }

@@ -19,7 +19,7 @@ const PARTS_QUEUED: usize = 4;
 /// How long a failed import waits for the node to confirm that it was aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The channel for the parts of a snapshot. It closes once the node has responded.
+/// The sender for the parts of a snapshot. The channel closes once the node has responded.
 pub type Parts = mpsc::Sender<ImportRequest>;
 
 /// Wraps a piece of the snapshot in a request.
@@ -30,10 +30,10 @@ pub fn data_part(data: Vec<u8>) -> ImportRequest {
     }
 }
 
-/// A node at which groups are imported.
+/// A client of the node that receives snapshots and starts groups from them.
 pub struct Importer {
     client: Client,
-    /// The node's id and Raft address. It is the only member of each imported group.
+    /// The node's id and Raft address. The node is the only initial member of each imported group.
     member: MemberConfig,
 }
 
@@ -90,8 +90,8 @@ impl Importer {
             response = &mut importing => response,
             result = send(sender) => {
                 if let Err(failure) = result {
-                    // A regular end of the stream would make the data look complete. Sending the group a second time aborts the
-                    // import.
+                    // A regular end of the stream would make the data look complete. The `group` request is therefore sent a second
+                    // time, which makes the node abort the import.
                     let abort = async { tokio::join!(abort_sender.send(group), importing) };
                     tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
                     return Err(failure);

@@ -1,4 +1,5 @@
-//! Imports a snapshot as a new group. The group starts on the first endpoint and gets its name. The other endpoints then join it.
+//! Imports a snapshot as a new group. The group starts on the node at the first endpoint, and gets its name. The nodes at the
+//! other endpoints then join the group.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::node::member_config::Role;
@@ -33,7 +34,8 @@ impl NewGroup {
         })
     }
 
-    /// Runs the whole import. `fill` uploads the snapshot. The other nodes join even if `on_started` fails.
+    /// Runs the whole import. `fill` uploads the snapshot for the given group id. `on_started` is called when the group runs on the
+    /// first node, and `on_joined` with the id of each node that joins. The other nodes join even if `on_started` fails.
     ///
     /// `follow` is set with `--follow`, which keeps copying changes from a running etcd. It has the etcd user, and the procedure
     /// that replays the changes after the snapshot's revision.
@@ -62,7 +64,7 @@ impl NewGroup {
             let leases = Leases::keep(target.clone());
             follow(target, leases, revision)
         });
-        // The empty string is the group's former name.
+        // `name_group` takes the old name, which is empty here, and then the new one.
         if let GroupRef::Name(name) = &self.group
             && let Err(error) = name_group(&self.client, group_id, "", name).await
         {
@@ -78,8 +80,8 @@ impl NewGroup {
             .and(reported)
     }
 
-    /// Makes the other endpoints join. With `following`, the joins run concurrently with that replay, and are cancelled when it
-    /// ends.
+    /// Makes the nodes at the other endpoints join. `following` is the replay of the etcd's changes under `--follow`. The joins run
+    /// concurrently with that replay, and are cancelled when the replay ends.
     async fn join_others<E: From<Error>>(
         &self,
         group_id: u32,

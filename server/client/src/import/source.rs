@@ -61,11 +61,13 @@ pub struct Source {
     /// Each member's endpoint, and its URL as the operator has given it.
     members: Vec<(Endpoint, String)>,
     rotation: Rotation,
+    /// The name and password with which each connection logs in.
     user: Option<(String, String)>,
 }
 
 impl Source {
-    /// Prepares a client for the etcd at these client URLs. It does not connect yet.
+    /// Prepares a client for the etcd at these client URLs. It does not connect yet. `identity` has the files with the client's
+    /// certificate and key, and `user` has a name and a password.
     pub fn new(
         urls: &[String],
         cacert: Option<&Path>,
@@ -129,6 +131,7 @@ impl Source {
         Err(last_failure)
     }
 
+    /// Connects and logs in to the member that the round-robin counter selects.
     async fn connect_next(&self) -> Result<Link, Error> {
         let position = self.rotation.position();
         let (member, name) = &self.members[position % self.members.len()];
@@ -170,6 +173,7 @@ impl Source {
 /// A connection to one member of the etcd.
 pub(super) struct Link {
     channel: Channel,
+    /// The member's URL, for error messages.
     member: String,
     /// The shared counter, and its value when this member was selected.
     rotation: (Rotation, usize),
@@ -291,7 +295,7 @@ impl Link {
         })
     }
 
-    /// Returns the etcd's compacted revision, if it is later than the compacted revision `known` that the caller already has.
+    /// Returns the revision up to which the etcd is compacted, if that is later than `known`, the last value that the caller has seen.
     ///
     /// A watch from revision 1 reports the compacted revision. On an etcd that was never compacted, that watch would read the
     /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks for a new compaction.
@@ -326,7 +330,7 @@ fn granted_seconds(lease: &LeaseTimeToLiveResponse) -> Option<i64> {
 /// The response stream of an open watch.
 pub(super) struct WatchStream {
     responses: Streaming<WatchResponse>,
-    /// Dropping this sender ends the request stream, which would otherwise keep the call open.
+    /// Keeps the watch's request stream open. Dropping this sender ends that stream, so that the call can close.
     _requests: mpsc::Sender<WatchRequest>,
 }
 

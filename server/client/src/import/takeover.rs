@@ -1,8 +1,8 @@
-//! Imports a group for a tenant of a cluster. The group is recorded in the directory, filled with data, grown to its voters, and
-//! finally given the tenant's name and credentials.
+//! Imports a group for a tenant of a cluster, when a backup is restored or a group is replaced. The new group is recorded in the
+//! directory, filled with data, replicated to a quorum of its voters, and finally given the tenant's name and credentials.
 //!
 //! The directory is the Raft group that stores the records of a cluster's nodes and groups. A tenant is the identity in a group's
-//! client certificates. A node's `Wish` is its desired state.
+//! client certificates. A node's `Wish` is its desired state. `directory.survey` is the cluster's status as last fetched.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::cluster::group_record::State;
@@ -16,7 +16,7 @@ use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
 use crate::{Error, Warning};
 
-/// The minimum distance between the tenant's last known revision and the import's first one, so that no revision is used twice.
+/// The minimum gap between the tenant's last known revision and the imported group's first revision, so that none is used twice.
 /// It allows for writes during the import, and for writes that the queried replicas have not applied yet.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
@@ -24,19 +24,19 @@ pub const REVISION_GAP: u64 = 1_000_000_000;
 pub enum Target {
     /// The tenant of this live group, which the import replaces.
     Live(GroupRecord),
-    /// A tenant without a live group, as this record describes it.
+    /// A tenant without a live group. The record has the name and settings that the new group gets.
     Absent(GroupRecord),
 }
 
 /// An import that takes over a tenant.
 pub struct Takeover {
     pub target: Target,
-    /// Whether the import continues even if the old group cannot log its replacement or report its revision.
+    /// Whether the import continues even if the old group cannot commit the entry about its replacement, or report its revision.
     pub is_forced: bool,
 }
 
-/// Returns the nodes that can take a replica. An unknown health counts as up, because a new leader of the directory has not heard
-/// from all nodes yet.
+/// Returns the nodes that can take a replica: they are active, are up, and have free space or an unknown capacity (0). An unknown
+/// health counts as up, because a new leader of the directory has not heard from all nodes yet.
 pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
     let healthy = directory
         .survey
@@ -106,7 +106,7 @@ impl Takeover {
         fill: impl FnOnce(u32) -> F,
         on_progress: impl FnMut(&Progress),
     ) -> Result<Changed, E> {
-        // Step 1: record the new group in the directory. It has no id and no revision yet.
+        // Step 1: record the new group in the directory. `(0, 0)` says that the group has no id and no first revision yet.
         let new = self
             .send_step(directory, importer, (0, 0))
             .await?
@@ -122,6 +122,7 @@ impl Takeover {
             };
             let revision = response.backup.map_or(0, |backup| backup.revision);
             directory.wait_for_voters(new.group_id, on_progress).await?;
+            // `is_full` means that the imported data already fills the group's storage quota.
             Ok((revision, response.is_full))
         };
         let (revision, is_full) = match Box::pin(filling).await {

@@ -71,7 +71,7 @@ impl Leases {
         self.renewals.lock().leases.remove(&id);
     }
 
-    /// Makes all leases due for a renewal, so that their owners get a full TTL to switch to the group.
+    /// Makes all leases due for a renewal, so that the clients that hold them get a full TTL to switch to the group.
     pub(super) fn renew_all(&self) {
         for (_, renewed) in self.renewals.lock().leases.values_mut() {
             *renewed = None;
@@ -94,10 +94,10 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
     if !renewals.lock().has_listed_all {
         let request = client.group_request(&target.group, LeaseLeasesRequest {});
         let mut lease = client.lease();
-        // `answer` applies the client's timeout. "import" names the operation in an error.
+        // `answer` waits for the response, up to the client's timeout. "import" names the operation in an error.
         let response = client.answer("import", lease.lease_leases(request)).await?;
         // Renew all leases at once, and learn their TTLs from the responses. A separate lookup for each lease would take so long
-        // that the shortest ones could expire.
+        // that the leases with the shortest TTLs could expire.
         let mut renewals = renewals.lock();
         for lease in response.leases {
             let unknown = (Duration::ZERO, None);

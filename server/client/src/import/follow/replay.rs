@@ -1,4 +1,5 @@
 //! Converts the watch events of one etcd revision into a transaction that creates the same revision in a group.
+//! `import --follow` uses these transactions to replicate a live etcd.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,8 @@ pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest>
 
 /// Like [`transaction`], but deletes adjacent keys as one range, so that a revision with many deletions fits one transaction.
 ///
-/// `present` must contain all keys that the group has between the first and the last deleted key.
+/// `present` must contain all keys that the group has between the first and the last deleted key. Two keys are adjacent if
+/// `present` has no key between them.
 pub(super) fn transaction_with_ranges(
     revision: i64,
     events: &[Event],
@@ -74,7 +76,8 @@ pub(super) fn transaction_with_ranges(
     guarded_transaction(revision, ops)
 }
 
-/// Builds a transaction that applies `ops` only if none of their keys has been modified at or after `revision`.
+/// Builds a transaction that applies `ops` only if none of their keys has been modified at or after `revision`. Returns `None`
+/// if there are more than `MAX_TXN_OPS` operations.
 fn guarded_transaction(revision: i64, ops: Vec<RequestOp>) -> Option<TxnRequest> {
     let unchanged = |(key, range_end)| Compare {
         result: CompareResult::Less.into(),
@@ -153,7 +156,7 @@ mod tests {
         }
     }
 
-    /// Formats a transaction's operations as text.
+    /// Formats a transaction's operations as text: `+key` for a put, and `-key..end` for a deletion.
     fn text(txn: &TxnRequest) -> String {
         let ops = txn.success.iter().map(|op| match op.request.as_ref() {
             Some(Request::RequestPut(put)) => format!("+{}", put.key.escape_ascii()),

@@ -17,8 +17,8 @@ use super::{Client, Follower, GroupRef, RETRY_PERIOD};
 use crate::Error;
 use crate::etcd_error::EtcdError;
 
-/// The guessed TTL for a lease that has already ended in the etcd, but that the replayed events still use. A later event deletes
-/// the lease's keys.
+/// The guessed TTL for a lease that the replayed events still use, but that has already ended in the etcd and so has no known TTL.
+/// A later event deletes the lease's keys.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 impl Follower {
@@ -31,8 +31,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Corrects a guessed TTL if the etcd has granted the same lease id again. The group's lease is revoked and granted anew, but
-    /// only while it has no keys, because the revocation then creates no revision.
+    /// Corrects a guessed TTL if the etcd has granted the same lease id again, by revoking the group's lease and granting it anew.
+    /// This is done only while the lease has no keys, because deleting keys would create a revision that the etcd does not have.
     pub(super) async fn correct_guessed_ttl(&mut self, id: i64) -> Result<(), Error> {
         if !self.guessed_leases.contains(&id) {
             return Ok(());
@@ -119,7 +119,7 @@ impl Follower {
         }
     }
 
-    /// Grants and revokes leases in the group until it has the same ones as the etcd. The watch does not report leases without
+    /// Grants and revokes leases in the group until it has the same leases as the etcd. The watch does not report leases without
     /// keys, because they create no revision.
     pub(super) async fn sync_leases(&mut self) -> Result<(), Error> {
         // The comparison is skipped until the group's leases have been listed.
@@ -158,6 +158,7 @@ impl Follower {
                 }
             }
         }
+        // Grant the leases that only the etcd has.
         for id in in_source {
             self.correct_guessed_ttl(id).await?;
             if !self.leases.has(id)

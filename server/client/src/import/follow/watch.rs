@@ -1,4 +1,4 @@
-//! Watches all keys of an etcd, and resumes the watch after a broken connection.
+//! Watches all keys of an etcd, and resumes the watch after a broken connection. `import --follow` replays the events in a group.
 
 use multiraft_proto::mvccpb::Event;
 use tokio::sync::mpsc;
@@ -56,8 +56,10 @@ impl Watch {
     }
 }
 
-/// Forwards the changes from the revision `next` on. Returns an error if the connection breaks, and `Ok` if the watch has ended
-/// for good.
+/// Sends the changes from the revision `next` on to `sender`, and advances `next`. Each response clears `has_warned`, so that the
+/// caller warns once per outage.
+///
+/// Returns an error if the watch breaks and should be reopened, and `Ok` if it has ended for good.
 async fn forward_changes(
     source: &Source,
     next: &mut i64,
