@@ -10,12 +10,12 @@ use crate::Catalog;
 use crate::catalog::conflict_message;
 use crate::record::{FIRST_GROUP_ID, list, members};
 
-/// Checks the nodes against each other and against the catalog.
+/// Checks the nodes against each other and against the catalog. Each `Description` is one node's account of itself and its replicas.
 ///
 /// An *obstacle* in the response prevents the adoption. A *conflict* does not: it is a name or port that several of the adopted
 /// groups share.
 ///
-/// The groups of nodes that this directory has already enrolled are skipped.
+/// The groups of nodes that this directory has already enrolled (registered) are skipped.
 pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse {
     // A directory id of 0 stands for no directory.
     let directory_id = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
@@ -26,7 +26,7 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
         .collect();
-    // `was_done` reports that all nodes were enrolled already.
+    // `was_done` means that all nodes were enrolled already. The loop clears the flag when it finds a new node.
     report.was_done = directory_id != 0;
     for description in descriptions {
         let node = description.node.clone().unwrap_or_default();
@@ -76,8 +76,8 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     report
 }
 
-/// Returns an obstacle if the cluster already routes the replica's name or port. A second group with the same name or port would
-/// take over another tenant's traffic.
+/// Returns an obstacle if one of the cluster's groups already has the replica's name or port. The adopted group would otherwise
+/// receive calls from that group's clients.
 fn routing_conflict(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     let (id, name, port) = (replica.group_id, &replica.name, replica.port);
     let named = catalog.named(name).first().copied();
@@ -117,6 +117,7 @@ fn id_conflict(
         .values()
         .map(|replica| members_of(replica))
         .chain(recorded);
+    // Two memberships without a common member belong to different groups that happen to have the same id.
     if let Some(other) = others.find(|other| other.is_disjoint(&newest_members)) {
         return Some(format!(
             "the id {id} belongs to one group on the nodes {}, and to another on the nodes {}: for one of them, {REMEDY}",
@@ -124,6 +125,7 @@ fn id_conflict(
             list(&other)
         ));
     }
+    // The group's membership must know each node with the data directory that the node has now.
     let has_other_incarnation = |(node, in_membership): &(&u32, &u64)| {
         incarnations
             .get(node)

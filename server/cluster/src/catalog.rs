@@ -1,7 +1,8 @@
 //! The catalog: an indexed, in-memory copy of all of the directory's records at one revision.
 //!
 //! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Every node that is
-//! enrolled (registered) in the directory keeps a catalog. A deleted group keeps its record, and all other groups are called live.
+//! enrolled (registered) in the directory keeps a catalog. A deleted group keeps its record, even after its data is purged. A group
+//! that has not been deleted is called *live*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -34,13 +35,14 @@ pub struct Catalog {
     groups: BTreeMap<u32, GroupRecord>,
     /// The revision and id of each group record, for finding recent changes.
     by_revision: BTreeSet<(u64, u32)>,
-    /// The live groups by name. Groups can share a name or a port only if they were created outside the directory.
+    /// The live groups by name. Groups can share a name or a port only if they were bootstrapped by hand.
     by_name: BTreeMap<String, Vec<u32>>,
     by_port: BTreeMap<u16, Vec<u32>>,
-    /// The live groups that have replaced another group in a restore, by that group's tenant (the identity in its client
-    /// certificates). The key is a directory id and a tenant id. Directory id 0 means this directory.
+    /// The live groups that have taken over another group's tenant in a restore. A tenant is the identity in a group's client
+    /// certificates. The key identifies the tenant by a directory id and a tenant id. Directory id 0 means this directory.
     by_tenant: BTreeMap<(u64, u32), Vec<u32>>,
-    /// The groups with a pending fence. A fence is the entry in a group's own log that makes its rename or deletion take effect.
+    /// The groups that have yet to commit a fence. A fence is the entry in a group's own log that makes its rename or deletion take
+    /// effect.
     pending: BTreeSet<u32>,
     /// How many groups each node is a member of.
     replicas: BTreeMap<u32, u32>,
@@ -97,7 +99,7 @@ impl Catalog {
             let named = self.by_name.entry(group.name.clone());
             named.or_default().push(id);
         }
-        // A group is indexed only if it serves another group's tenant. Its own tenant has directory id 0 and the group's id.
+        // `by_tenant` omits a group that serves its original tenant, `(0, id)`, because that group is found by its id.
         if is_live(&group) && tenant_of(&group, 0) != (0, id) && !is_directory(id) {
             self.by_tenant
                 .entry(tenant_of(&group, 0))
@@ -140,7 +142,8 @@ impl Catalog {
         assert_eq!(own, rebuilt);
     }
 
-    /// Returns the records that the copy `other` lacks, or `None` if that copy is up to date or belongs to another directory.
+    /// Returns the records that another node's copy lacks, or `None` if that copy is up to date or belongs to another directory.
+    /// `other` is the cluster record of that copy. A copy of an earlier generation gets all records.
     pub fn news_for(&self, other: &ClusterRecord) -> Option<Records> {
         let own = self.cluster?;
         let is_behind = own.directory_id == other.directory_id && position(other) < position(&own);
@@ -184,7 +187,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the incarnation (the identity of the disk) of each enrolled node, for the peer handshake.
+    /// Returns the incarnation (the random id of the data directory) of each enrolled node. The peer handshake checks nodes against it.
     pub fn roster(&self) -> Option<Roster> {
         let id_and_incarnation =
             |node: &NodeRecord| Some((NodeId::new(node.node_id)?, node.incarnation));
@@ -266,7 +269,8 @@ impl Catalog {
             .map(|group| group.group_id)
     }
 
-    /// Returns the nodes whose release does not support fences. They would drop newer record fields, and halt at a fence entry.
+    /// Returns the nodes whose release does not support fences. They would drop newer record fields, and their replicas would stop at
+    /// a fence entry. Retired nodes are ignored.
     pub(crate) fn nodes_on_older_release(&self) -> Vec<u32> {
         let older = self
             .nodes()
@@ -308,7 +312,7 @@ impl Catalog {
         names.chain(ports).collect()
     }
 
-    /// Returns the part of the cluster's status that follows from the records alone, without health or moves.
+    /// Returns the part of the cluster's status that follows from the records alone, without node health or replica moves.
     pub fn survey(&self) -> SurveyResponse {
         let state = |node: &NodeRecord| NodeState {
             replicas: self.replicas(node.node_id),

@@ -26,7 +26,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Returns a change of one group. The `new` record is not written if it equals the `old` one.
+    /// Returns a change of one group. The response always has the `new` record, but it is written only if it differs from `old`.
     pub(crate) fn of_group(old: &GroupRecord, new: GroupRecord) -> Self {
         let mut change = Self::default();
         change.groups.extend((new != *old).then(|| new.clone()));
@@ -34,7 +34,8 @@ impl Change {
         change
     }
 
-    /// Moves the records into transactions, and numbers them with the revisions that follow `present.revision`.
+    /// Moves the records into transactions, and numbers the transactions with the revisions after `present.revision`.
+    /// `present` is the committed cluster record.
     pub fn batches(&mut self, present: &ClusterRecord) -> Vec<Records> {
         self.batches_of(present, BATCH_RECORDS)
     }

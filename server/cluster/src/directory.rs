@@ -3,13 +3,13 @@
 //!
 //! The leader has three inputs:
 //! - Operators send requests, such as [`Directory::create_groups`].
-//! - Nodes send reports ([`Directory::observe`]). A report has a `Sighting` for groups that the node leads, which is the group's
-//!   state as its leader sees it.
+//! - Nodes send reports ([`Directory::observe`]). A report has `Sighting`s of groups that the node leads. A sighting is a group's
+//!   state as that group's leader sees it.
 //! - A timer calls [`Directory::tick`], which updates the records from the reports. It also runs the planner, which decides which
 //!   replicas move to which nodes.
 //!
-//! A method that returns a [`Change`] does not apply it. The caller writes its batches to the directory's log, and passes each to
-//! [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
+//! A method that returns a [`Change`] does not apply it. The caller writes the change to the directory's log in batches, and passes
+//! each batch to [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
 
 mod authorities;
 mod countdowns;
@@ -45,16 +45,17 @@ use self::unfit::UnfitVoter;
 use crate::record::RETENTION_MILLIS;
 use crate::{Catalog, Change, is_directory, position};
 
-/// The minimum of `--dead-after`. Nodes report once a second, and the directory needs about two seconds to elect a leader.
+/// The minimum of `--dead-after`, the time without a report after which a node's replicas are replaced. Nodes report once a second,
+/// and the directory needs about two seconds to elect a leader.
 const MIN_DEAD_AFTER_MILLIS: u64 = 5000;
 
 /// The current time, by the leader's monotonic clock and by the wall clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Now {
-    /// How long this leader has been able to receive reports. The time since a node's last report and all countdowns use this
-    /// clock.
+    /// The monotonic clock: how long this leader has been able to receive reports. All countdowns, and the time since a node's last
+    /// report, use this clock.
     pub led: Duration,
-    /// Milliseconds since 1970. They only serve to estimate when a maintenance ends and when a deleted group is purged.
+    /// The wall clock, in milliseconds since 1970. It only serves to estimate when a maintenance ends and when a deleted group is purged.
     pub millis: u64,
 }
 
@@ -72,12 +73,12 @@ pub struct Directory {
     sightings: BTreeMap<u32, Sighting>,
     /// The replicas that a record lists but their node reports as missing, by group and node.
     ///
-    /// The value is the revision of the record that the report refers to. It is `None` for a report that was already checked against
-    /// the record, and that waits until another move of the group is undone.
+    /// The value is the revision of the group's record that the reporting node has seen. It is `None` for a report that was already
+    /// checked against the record, and is kept until the group's current move has been undone.
     missing_replicas: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), UnfitVoter>,
-    /// The groups for which a node has reported a history that diverges from the recorded one.
+    /// The groups for which a node has reported a history that diverges from the recorded one, after a forced quorum recovery.
     rivals: BTreeMap<u32, Rival>,
     /// The progress of each group's current move.
     moves: BTreeMap<u32, MoveProgress>,
@@ -179,8 +180,8 @@ impl Directory {
             self.missing_replicas.insert((group, node), Some(revision));
         }
         for sighting in sightings {
-            // After a forced quorum recovery, a group can have two leaders with divergent histories. The report of the one that
-            // the record does not follow must not overwrite the other's.
+            // After a forced quorum recovery, a group can have two leaders with divergent histories. A report is credible if it
+            // comes from the history that the record follows. Only a credible report may overwrite an earlier one.
             let record = self.catalog.group(sighting.group_id);
             if !self.sightings.contains_key(&sighting.group_id)
                 || record.is_none_or(|old| self.is_credible(old, &sighting))
@@ -224,9 +225,10 @@ impl Directory {
         }
     }
 
-    /// Finds the nodes whose copy of the records is older than `cluster`, so that a request can wait until its change has spread.
+    /// Finds the nodes whose copy of the records is older than the version in `cluster`. A request uses this to wait until its change
+    /// has reached the nodes.
     ///
-    /// Returns the number of such nodes that are up, and the ids of all of them. Retired nodes are ignored.
+    /// Returns the number of such nodes that are up, and the ids of all such nodes. Retired (permanently removed) nodes are ignored.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.unretired_nodes().map(|node| node.node_id);
         let has_older_copy = |id: &u32| self.node_statuses[id].catalog_version < position(cluster);
@@ -237,7 +239,7 @@ impl Directory {
 
     /// Changes the cluster's settings.
     pub fn update_cluster(&self, request: &UpdateClusterRequest) -> Result<Change, Status> {
-        // The highest ids are reserved for the directory itself.
+        // `least_group_id` is a lower bound for the ids of new groups. The highest ids are reserved for the directory itself.
         if is_directory(request.least_group_id) {
             return Err(Status::invalid_argument(format!(
                 "no group id is left from {} on",
@@ -259,6 +261,7 @@ impl Directory {
             cluster: Some(cluster),
             ..Change::default()
         };
+        // The operator confirms that the silent nodes are down, so that their replicas are replaced even after a mass failure.
         if request.confirms_failures {
             change.nodes = self.confirmed_failures();
             change.response.nodes.clone_from(&change.nodes);

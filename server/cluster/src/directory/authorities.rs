@@ -1,5 +1,5 @@
-//! The public keys of the certificate authorities (CAs) of a tenant, which is the user of one group. The keys are stored in the
-//! group's record in the directory, the cluster's metadata group.
+//! Adds and removes the public keys of a tenant's certificate authorities (CAs). A tenant is the set of clients of one group. The keys
+//! are stored in the group's record in the directory, which is the cluster's metadata group.
 //!
 //! Each rotation of a tenant's credentials starts a new generation, which has its own CA. The group's policy names the newest
 //! generation, and the oldest one that is still valid.
@@ -44,8 +44,8 @@ impl Directory {
                 list(&older_nodes)
             ));
         }
-        // Each generation gets only one key. Otherwise: 1. two commands create a key for the same generation; 2. both deliver
-        // credentials; 3. the credentials of the first command are rejected.
+        // Each generation gets only one key. Otherwise: 1. two commands create a key for the same generation; 2. both issue
+        // credentials; 3. the credentials from the first command are rejected.
         if policy.credential_generation.checked_add(1) != Some(new.generation) {
             return refuse(format!(
                 "generation {} is not the next one of group {name}, which has {}: repeat the command",

@@ -4,8 +4,8 @@
 //! leader, and ignores the wall clock. Otherwise: 1. a node starts with its clock a day ahead; 2. it leads the directory for a
 //! moment; 3. every deleted group is purged.
 //!
-//! The leader saves the remaining times in the records, and its successor continues from there. An election can therefore only
-//! lengthen a countdown. The dates in the records are for display, and for leaders of earlier releases.
+//! The leader saves the remaining times in the records, and the next leader continues from there. An election can therefore only
+//! lengthen a countdown. The end dates in the records are for display, and for leaders that run an earlier release.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 use super::Directory;
 use super::groups::to_tombstone;
 
-/// The time from an election to the leader's first save. Later intervals double. An early save lets countdowns advance even if
-/// terms are short.
+/// The time from an election until the leader first saves the remaining times. Later intervals double. The early first save lets
+/// countdowns advance even if the leader changes often.
 const FIRST_SAVE_TIME: Duration = Duration::from_secs(30);
 /// The maximum interval between two saves of the purge countdowns. Saves are rare, because every node fetches each changed
 /// record.
@@ -35,12 +35,13 @@ struct StoredCountdown {
     remaining_millis: u64,
 }
 
-/// The countdowns of one kind of record.
+/// The countdowns of one kind: either all purges or all maintenances.
 #[derive(Debug)]
 pub(super) struct Countdowns {
     /// For each group or node id: the countdown as its record stores it, and the deadline that was calculated from that.
     /// Deadlines and `next_save` are measured from the start of this node's leadership.
     deadlines: BTreeMap<u32, (StoredCountdown, Duration)>,
+    /// The maximum interval between two saves.
     max_interval: Duration,
     next_save: Duration,
     /// Whether the current tick writes the remaining times to the records.
@@ -91,8 +92,8 @@ impl Countdowns {
 impl Directory {
     /// Returns a copy of a live group's record, marked as deleted.
     ///
-    /// The purge date is later than that of every earlier group with this name, because commands use it to find the most recently
-    /// deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second while the clock is behind;
+    /// The purge date is later than that of every earlier group with this name, because commands use that date to find the most
+    /// recently deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second after the clock was set back;
     /// 2. `group delete NAME --now` purges the first group.
     pub(super) fn marked_as_deleted(&self, group: &GroupRecord) -> GroupRecord {
         let same_name = self
@@ -143,7 +144,7 @@ impl Directory {
 
     /// Adds to `changed` the deleted groups whose countdown has expired or must be saved.
     ///
-    /// A fence is the entry that records a deletion in the group's own log. A group is skipped until that log
+    /// A fence is the entry that records a deletion in the group's own log. A group is skipped until its own log
     /// has the deletion, which means that it has no pending fence.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for &id in self.purges.deadlines.keys() {
@@ -159,7 +160,7 @@ impl Directory {
         }
     }
 
-    /// Saves the remaining time of a node's maintenance. At its end, the node's desired state (`Wish`) becomes active again.
+    /// Saves the remaining time of a node's maintenance. When that time is over, the node's desired state (`Wish`) becomes `Active`.
     pub(super) fn count_down_maintenance(&self, node: &mut NodeRecord) {
         if let Some(left) = self
             .maintenances

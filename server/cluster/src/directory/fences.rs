@@ -3,9 +3,9 @@
 //! The directory (the cluster's metadata group) keeps a record of each group, with its name. A node's copy of the records may be
 //! stale, so a changed record alone does not stop a group from serving under its former name.
 //!
-//! The group therefore logs the change itself, in an entry that is called a *fence*. After that entry, the group refuses its former
-//! name. A group that is deleted or being replaced is *sealed*: it refuses all clients. Until the fence is logged, the record lists
-//! it as `pending`, and the directory gives the name to no other group.
+//! The group therefore commits the change to its own log, in an entry that is called a *fence*. After that entry, the group refuses
+//! calls under its former name. A group that is deleted or being replaced is *sealed*: it refuses all clients. Until the fence is
+//! logged, the record lists the fence as `pending`, and the directory gives the name to no other group.
 //!
 //! ```text
 //! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
@@ -19,7 +19,7 @@ use super::groups::to_tombstone;
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list, members};
 
-/// Whether a change waits until the group has logged its fence, or is forced through without that.
+/// Whether a change waits until the group has logged its fence, or takes effect at once without a fence (`--force`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fencing {
     Logged,
@@ -46,7 +46,8 @@ pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
 }
 
 impl Directory {
-    /// Returns the change from `old` to `new`. It has a pending fence if the group is renamed, deleted, undeleted or sealed.
+    /// Returns the change from `old` to `new`. The new record gets a pending fence if the group is renamed, deleted, undeleted or
+    /// sealed, unless the change is forced or some node is too old for fences.
     pub(super) fn change_with_fence(
         &self,
         old: &GroupRecord,
@@ -67,6 +68,7 @@ impl Directory {
             return Ok(change);
         }
         let pending = new.pending.get_or_insert_default();
+        // A group that is live (not deleted) needs a quorum to log the fence. Its former name stays reserved until then.
         if changes_name_or_seal && is_live(old) {
             self.check_quorum(old)?;
             if !old.name.is_empty() && !pending.names.contains(&old.name) {
@@ -82,8 +84,8 @@ impl Directory {
 
     /// Fails if the group clearly has no quorum to log a fence.
     ///
-    /// The record's `other_members` are assumed to vote and to be up, because it does not say which of them are witnesses (voters
-    /// without data).
+    /// The record's `nodes` are the voters with data. Its `other_members` are learners and witnesses (voters without data). The record
+    /// does not tell those two apart, so all `other_members` are assumed to vote and to be up.
     pub(super) fn check_quorum(&self, group: &GroupRecord) -> Result<(), Status> {
         let down_nodes = self.down_nodes(group.nodes.iter().copied());
         if 2 * down_nodes.len() < group.nodes.len() + group.other_members.len() {

@@ -2,11 +2,15 @@
 //!
 //! The directory's planner chooses the nodes of a group's voters, unless the operator has pinned the group to place them manually.
 //!
-//! A deleted group keeps its data until it is purged. A rename or deletion takes effect through a fence: an entry in the group's
-//! own log, after which the group refuses its former name or all clients. The record keeps the fence in `pending` until then.
+//! A deleted group keeps its data until it is purged. A group that has not been deleted is *live*.
 //!
-//! A restore loads a backup into a new group, the *import*. That group becomes the `successor` of the group that it replaces, and
-//! takes over its *tenant*, which is the identity in its client certificates.
+//! A rename or deletion takes effect through a *fence*: an entry in the group's own log, after which the group refuses its former
+//! name or all clients. The record's `pending` field is set until the group has committed that entry.
+//!
+//! A restore loads a backup into a new group, the *import*. The import is the `successor` of the group that it replaces, and that
+//! group is its `predecessor`. The import takes over the *tenant*, which is the identity in the old group's client certificates.
+//!
+//! In a record, `voters` is the wanted number of voters, and `nodes` lists the current voters with data.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -27,7 +31,8 @@ use crate::{Change, address, is_directory, is_live, list};
 /// The maximum total size of the keys and values of a group's labels. Every node keeps them in memory.
 const MAX_LABEL_BYTES: usize = 4096;
 
-/// Returns the tombstone of a purged group. It keeps the credential revocations, because a restore must not undo them.
+/// Returns the tombstone of a group, which is the record that remains after its purge. The tombstone keeps the generation numbers of
+/// the newest and the oldest valid credentials, because a restore must not make revoked credentials valid again.
 pub(super) fn to_tombstone(group: GroupRecord) -> GroupRecord {
     let generations = group.policy.map(|policy| Policy {
         credential_generation: policy.credential_generation,
@@ -175,8 +180,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. A refusal would
-    /// leave the operator stuck, because only a live group's port can be changed.
+    /// Clears the port of an undeleted or restored group if that port is now in use, and returns the reason. Refusing the
+    /// request instead would leave the operator stuck, because only a live group's port can be changed.
     pub(super) fn clear_port_if_taken(&self, group: &mut GroupRecord) -> Option<Status> {
         let cause = self.check_port(port(group)?, group.group_id).err()?;
         group.policy.get_or_insert_default().port = 0;
@@ -257,7 +262,8 @@ impl Directory {
         })
     }
 
-    /// Lets the planner choose the voters of a new group, which become its initial members (`founders`).
+    /// Lets the planner choose the voters of a new group, which become its initial members (`founders`). Fails if they span fewer
+    /// than `min_zones` zones (failure domains).
     fn place_voters(&mut self, group: &mut GroupRecord, min_zones: u32) -> Result<(), Status> {
         let placed = self.planner.place(group.group_id, group.voters as usize);
         group.nodes = placed.map_err(|error| Status::failed_precondition(error.to_string()))?;
@@ -316,6 +322,7 @@ impl Directory {
             }
         }
         new.labels.extend(request.labels.clone());
+        // An empty value removes the label.
         new.labels.retain(|_, value| !value.is_empty());
         // Authorities are the CAs of the group's client certificates.
         self.update_authorities(&mut new, request.authority.as_ref())?;
@@ -365,7 +372,7 @@ impl Directory {
     ) -> Result<(), Status> {
         let name = label(group);
         let refuse = |why: String| Err(Status::failed_precondition(why));
-        // An explicit request for the current state confirms that the reduced number of voters is intended.
+        // A request that repeats the current number of voters, or pins a pinned group, confirms that a lowered number is intended.
         if request.voters == group.voters || (group.is_pinned && request.is_pinned == Some(true)) {
             group.former_voters = 0;
         }
@@ -385,6 +392,7 @@ impl Directory {
                 group.voters = self.managed_voters(group);
                 group.is_pinned = false;
             }
+            // The group is not pinned. The request only drops the nodes that the operator has chosen for it.
             Some(false) => group.destination.clear(),
             None => {}
         }
@@ -432,7 +440,8 @@ impl Directory {
                 self.active_nodes().count()
             ));
         }
-        // A node stays unless it is dead, leaving or retired. A node in maintenance may keep its voter, but gets no new one.
+        // `is_staying` is false for a node that is dead, leaving or retired. A node in maintenance is not active: it may keep its
+        // voter, but gets no new one.
         let can_have_voter = |id: u32| {
             let is_active = self.active_nodes().any(|node| node.node_id == id);
             self.planner.is_staying(id) && (is_active || group.nodes.contains(&id))
@@ -460,6 +469,7 @@ impl Directory {
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
+        // A name that no live group has refers to the most recently deleted group with that name.
         let old = self.find_tenant_group(&request.group).or_else(|status| {
             let is_name_free = self.catalog.named(&request.group).is_empty();
             let last_deleted = self.last_deleted(&request.group, |group| !is_live(group));

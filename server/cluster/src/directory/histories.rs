@@ -1,11 +1,12 @@
-//! Decides which side the directory believes when a quorum recovery has split a group into two divergent histories.
+//! Decides which side the directory believes when a quorum recovery has split a group into two divergent histories. A quorum
+//! recovery is an operator's command that forces a group to continue with only some of its members.
 //!
 //! The directory is the cluster's metadata group. It keeps a record of each group's members, and updates it from the reports
 //! (`Sighting`s) of the group's leader. Each quorum recovery raises the group's *epoch*, a number that is derived from its term.
 //! After a split, both sides may report. The members of the losing side become *outcasts*, which export and delete their replicas.
 //!
 //! The rules are:
-//! - A recovery on a member that the record lists wins, because the operator has asked for it.
+//! - A recovery wins if it was run on a member that the record lists, because the operator has asked for that recovery.
 //! - Any other history is a *rival*. The directory then challenges the recorded voters to prove that they still have a quorum, by
 //!   committing one entry. If they do, the rival loses.
 //! - If they do not commit it within 30 s, a rival with a later history wins.
@@ -31,7 +32,7 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A history of a group that diverges from the recorded one.
 #[derive(Debug)]
 pub(super) struct Rival {
-    /// The members of that history that the record does not list.
+    /// The nodes that are members in the rival history, but not in the record.
     nodes: BTreeSet<u32>,
     first_report_at: Duration,
 }
@@ -40,12 +41,14 @@ fn is_recorded_member(group: &GroupRecord, node: u32) -> bool {
     members(group).any(|member| member == node)
 }
 
-/// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen.
+/// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen, and never
+/// for a group whose data has been purged.
 fn refers_to_record(old: &GroupRecord, sighting: &Sighting) -> bool {
     sighting.revision == old.revision && old.state() != State::Purged && same_group(old, sighting)
 }
 
-/// Updates the record from a credible report: the nodes that the report proves to be in another history become outcasts.
+/// Updates the record from a credible report, which is a report from the winning history. The nodes that the report proves to be in
+/// another history become outcasts: those of `rival`, and after a new recovery the recorded members that it has left out.
 pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, rival: Option<Rival>) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
     let mut new_outcasts: BTreeSet<u32> = rivals
@@ -64,7 +67,7 @@ pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, riva
 }
 
 impl Directory {
-    /// Whether a report comes from the history that the record should follow.
+    /// Whether a report is credible, which means that it comes from the history that the record should follow.
     ///
     /// The epoch alone does not decide, because outcasts may have learnt the survivors' term while they were being removed.
     pub(super) fn is_credible(&self, old: &GroupRecord, sighting: &Sighting) -> bool {
@@ -86,7 +89,7 @@ impl Directory {
         is_later && (has_recorded_voter || was_never_recovered || has_challenge_timed_out)
     }
 
-    /// Notes the rival behind a report that is not credible. Returns the updated record if the challenge must be started.
+    /// Records the history of a report that is not credible as a rival. Returns the updated record if the challenge must be started.
     ///
     /// The challenge is a *fence* entry, which the record asks the group to commit. A fence normally makes a group refuse a former
     /// name. Here, only its commit matters.
@@ -102,7 +105,7 @@ impl Directory {
             .copied()
             .filter(|node| !is_recorded_member(old, *node) && !old.outcasts.contains(node))
             .collect();
-        // A node on an older release would halt at a fence entry.
+        // A node on an older release cannot apply a fence entry, so its replica would stop there.
         let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
         if rival_nodes.is_empty() || !refers_to_record(old, sighting) || has_older_release {
             return None;

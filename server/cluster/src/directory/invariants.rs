@@ -35,7 +35,8 @@ impl Directory {
         let is_distinct = members(group).all(|node| nodes.insert(node));
         require(is_distinct, "a node with two roles");
         if is_directory(id) {
-            // The record describes a directory itself. Only the current directory may be live (not deleted).
+            // The record describes a directory's own Raft group. Each recovery of the directory creates a new such group, and
+            // exactly the current one must be live (not deleted).
             let is_current = catalog.directory() == Some(group);
             return require(is_live(group) == is_current, "not one directory");
         }
@@ -43,12 +44,13 @@ impl Directory {
         // A successor is a group that was imported to replace this one. Zero means that there is none.
         let successor = catalog.group(group.successor);
         require(group.successor == 0 || successor.is_some(), "no successor");
-        // A tenant is the identity in a group's client certificates. It has one live group, and passes to the group's successor.
+        // A tenant is the identity in a group's client certificates. A tenant has at most one live group, and passes to that
+        // group's successor.
         let (directory, tenant) = tenant_of(group, cluster.directory_id);
         if is_live(group) {
             let holder = catalog.of_tenant_from(directory, tenant);
             require(holder == Some(group), "a tenant with two groups");
-            // Only a group that was bootstrapped by hand can have the same name as another group.
+            // Only a group that was bootstrapped by hand (with an id below `FIRST_GROUP_ID`) can have the same name as another group.
             let mut holders = catalog.named(&group.name).iter();
             let is_name_unique =
                 holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
@@ -56,6 +58,7 @@ impl Directory {
         } else if let Some(successor) = successor {
             require(successor.tenant_id == tenant, "half a replacement");
         }
+        // A purged group has no data, so it can neither move a replica nor have a `pending` entry to commit.
         if group.state() == State::Purged {
             let is_idle = group.r#move.is_none() && group.pending.is_none();
             require(is_idle, "work for a purged group");

@@ -11,8 +11,8 @@
 //! | 30 s | `Absent` | Replica moves to the node are undone. |
 //! | `--dead-after` | `Dead` | The node's replicas are replaced. |
 //!
-//! A report of a failed disk does not reset that time, so such a node becomes dead too. The times are kept only in memory, so a
-//! new leader counts them from zero.
+//! A report of a failed disk does not reset that time, so a node with a failed disk becomes dead too. The times are kept only in
+//! memory, so a new leader counts them from zero.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,13 +31,14 @@ const ABSENT_AFTER: Duration = Duration::from_secs(30);
 /// What the leader has learnt from one node's reports.
 #[derive(Debug, Default)]
 pub(super) struct NodeStatus {
-    /// The last report that the node sent with a working disk. Its data on groups is removed.
+    /// The last report that the node sent with a working disk. The parts about single groups have been taken out.
     last_report: Option<ReportRequest>,
     /// When `last_report` arrived. Before the first report, the time at which this leader learnt of the node.
     last_report_at: Duration,
-    /// The node gets at least `--dead-after` from this time on before it is dead. See `restart_dead_timers`.
+    /// The node does not count as dead until `--dead-after` has passed since this time. See `restart_dead_timers`.
     dead_timer_start: Duration,
-    /// The version of the node's copy of the metadata, as a generation and a revision. Each recovery starts a new generation.
+    /// The version of the node's copy of the metadata, as a generation and a revision. Each recovery of the directory starts a new
+    /// generation.
     pub catalog_version: (u32, u64),
     /// Whether the node's newest report says that its disk hangs or has failed.
     has_failed_disk: bool,
@@ -57,7 +58,8 @@ pub(super) fn to_planner_node(
             Wish::Active => planner::Wish::Active,
             Wish::Maintenance => planner::Wish::Maintenance,
             Wish::Leaving => planner::Wish::Leaving,
-            // A retired node that is up still votes. Its groups may need those votes to move their replicas away.
+            // A retired (permanently removed) node that is up still votes. Its groups may need those votes to move their replicas
+            // away, so the planner treats the node as leaving.
             Wish::Retired if health == Health::Up && replica_count > 0 => planner::Wish::Leaving,
             Wish::Retired => planner::Wish::Retired,
         },
@@ -91,7 +93,7 @@ impl Directory {
         self.health(node) == Health::Up
     }
 
-    /// Whether a node has not reported for `--dead-after`. A restarted dead timer delays this, unless the operator has confirmed
+    /// Whether a node has not reported for `--dead-after`. `restart_dead_timers` can delay this, unless the operator has confirmed
     /// that the node is down.
     pub(super) fn is_dead(&self, node: u32) -> bool {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
@@ -137,8 +139,8 @@ impl Directory {
 
     /// Updates a node's status from its report.
     ///
-    /// Returns whether the caller should also use the report's data on groups. It should not if the report is invalid, or if the
-    /// node's disk has failed.
+    /// Returns whether the caller should also use the report's data on groups. The result is `false` if the report is invalid, or if
+    /// the node's disk has failed.
     pub(super) fn observe_node(&mut self, report: ReportRequest) -> bool {
         let (Some(sender), Some(sender_catalog)) = (&report.node, &report.copy) else {
             return false;
@@ -146,7 +148,7 @@ impl Directory {
         let Some(record) = self.catalog.node(sender.node_id) else {
             return false;
         };
-        // Another incarnation means that the sender uses this node's id with another data directory.
+        // An incarnation is the random id of a data directory. A mismatch means that the sender reuses the recorded node's id.
         if record.incarnation != sender.incarnation
             || !self.is_prefix_of_own_history(sender_catalog)
         {
@@ -166,7 +168,8 @@ impl Directory {
             status.last_report_at = now;
         }
         if is_disk_working != was_up {
-            // The planner cannot wait for the next tick, because a request that has waited for this report runs before that.
+            // The node's health has changed. The planner is updated at once, because a request that has waited for this report runs
+            // before the leader's next periodic tick.
             self.update_planner_nodes();
         }
         is_disk_working
@@ -174,7 +177,8 @@ impl Directory {
 
     /// Whether a node's copy of the metadata is the leader's current version, or an earlier one.
     ///
-    /// A newer copy was written by another leader. This leader fetches it in a separate step, which compares all nodes' copies.
+    /// A newer copy can only come from another leader. This leader fetches such a copy in a separate step, which compares the copies
+    /// of all nodes.
     fn is_prefix_of_own_history(&self, copy: &ClusterRecord) -> bool {
         let own = self.cluster();
         let is_newer = position(copy) > position(&own);
