@@ -1,8 +1,8 @@
 //! Builds the initial records of the cluster's directory, the Raft group that stores a record for each node and group.
 //!
 //! The node that creates ("founds") a directory is its founder. It writes the records to its local copy, starts the directory's
-//! Raft group as the only voter, and fills the log from that copy. The group starts like any other new group, so a directory cannot
-//! be created twice under one identity.
+//! Raft group as the only voter, and fills the log from that copy. That group is bootstrapped like any other new group, so a directory
+//! cannot be created twice under one identity.
 //!
 //! A directory that has lost its quorum is recovered in the same way, from a surviving copy. Each recovery raises the directory's
 //! generation number.
@@ -21,6 +21,7 @@ use tonic::Status;
 use crate::directory::{add_to_planner, dead_after_or_default, voters_or_default};
 use crate::record::{FIRST_GROUP_ID, directory_group};
 
+/// The default of `--dead-after`, the time without a report after which a node's replicas are replaced.
 const DEAD_AFTER_MILLIS: u64 = 600_000;
 const DEFAULT_VOTERS: u32 = 3;
 /// The number of group ids that a recovery skips. The lost directory may have allocated ids that no surviving copy has.
@@ -31,7 +32,8 @@ const SKIPPED_IDS: u32 = 10_000_000;
 /// 2. both halves allocate the same ids and revisions;
 /// 3. the halves meet, and merge their conflicting records.
 ///
-/// A machine's node id rises by a fixed step with each new disk. The number is prime, so that those ids fall into different lanes.
+/// A machine that runs with `--seat` raises its node id by a fixed step with each new disk. The number of lanes is prime, so that
+/// those ids fall into different lanes.
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
@@ -63,7 +65,7 @@ pub fn found(
         ..ClusterRecord::default()
     };
     let mut planner = Planner::default();
-    // `add_to_planner` assigns the node to a cell, which is a set of nodes among which replicas move.
+    // `add_to_planner` assigns the node to a cell, which is a set of nodes that share groups.
     let with_revision_and_cell = |node| NodeRecord {
         revision: 1,
         ..add_to_planner(&mut planner, node, None)
@@ -77,7 +79,8 @@ pub fn found(
     })
 }
 
-/// Returns the records of the directory's next generation, built from the newest surviving copy. The `lost` nodes are retired.
+/// Returns the records of the directory's next generation, built from the newest surviving copy. The `lost` nodes are retired, which
+/// removes them from the cluster permanently.
 pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     let cluster = records.cluster.get_or_insert_default();
     let former_directory = directory_group(cluster.generation);
@@ -86,7 +89,7 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
     let last_revision = cluster.revision;
     cluster.revision += 1;
-    // The tenure is the random tag of the leader that wrote the revision. The new generation has had no leader yet.
+    // `tenure` is the random id of the leadership period in which the revision was written. The new generation has had no leader yet.
     cluster.tenure = 0;
     // Skip at least one whole block of ids, and start at this lane's share of the next block.
     let block = cluster.next_group_id.div_ceil(SKIPPED_IDS) + 1;
@@ -94,8 +97,8 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         .saturating_mul(SKIPPED_IDS)
         .saturating_add(lane * (SKIPPED_IDS / LANES));
     for node in &mut records.nodes {
-        // A node's `Wish` is its desired state. A retired founder becomes active again: it may be the only survivor, and no voters
-        // would be added to a directory that runs on a retired node.
+        // A node's `Wish` is its desired state. A retired founder becomes active again, because it may be the only survivor, and
+        // the planner would add no voters to a directory that runs on a retired node.
         if node.node_id == founder && node.wish() == Wish::Retired {
             node.set_wish(Wish::Active);
         }
@@ -109,7 +112,8 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
-        // A deleted group's data is kept for a day. That day starts again, because the lost directory may have undeleted the group.
+        // A deleted group's data is kept for a day. The value 0 restarts that day, because the lost directory may have undeleted the
+        // group.
         group.purge_in_millis = 0;
         if group.group_id == former_directory {
             group.set_state(State::Purged);

@@ -21,10 +21,11 @@ use crate::is_directory;
 /// The version of the record format that this program supports. Each node reports it as `records_version`.
 pub const RECORDS_VERSION: u32 = 1;
 
-/// The lowest group id of a directory, which is the Raft group that stores the records of all nodes and groups.
+/// The lowest of the group ids that are reserved for the directory, which is the Raft group that stores the records of all nodes and
+/// groups. Each recovery of the directory starts a group with a new id.
 pub const FIRST_DIRECTORY: GroupId = GroupId(crate::record::FIRST_DIRECTORY_ID);
 
-/// Returns the pair that identifies a group's tenant in client certificates: a directory id and a tenant id.
+/// Returns a group's tenant, which is the identity in its client certificates, as a directory id and a tenant id.
 ///
 /// `directory` is the id of the directory that holds the record. A tenant that was restored from another cluster keeps that
 /// cluster's directory id. For all other tenants, `tenant_directory_id` is 0.
@@ -35,8 +36,8 @@ pub fn tenant_of(group: &GroupRecord, directory: u64) -> (u64, u32) {
     }
 }
 
-/// Whether the continuous backup covers a group. It covers a deleted group too, whose last writes may not be uploaded yet. It omits
-/// the directory, and an imported group that does not serve its tenant yet.
+/// Whether the continuous backup covers a group. A deleted group is covered too, because its last writes may not be uploaded yet.
+/// The directory is omitted, and so is a group that is still being restored and does not serve its tenant yet.
 pub fn is_backed_up(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Active | State::Deleted)
         && !is_directory(group.group_id)

@@ -1,7 +1,7 @@
 //! Starts replica moves, tracks their progress, and undoes the stalled ones. A move adds a voter to a group, removes one, or both.
 //!
-//! This runs on the leader of the directory, which is the Raft group that stores a record for each node and group. The leader passes
-//! the records to the planner, which decides on the moves. It writes each move into the group's record. The group's own leader reads
+//! This runs on the leader of the directory, which is the Raft group that stores a record for each node and group. This leader passes
+//! the records to the planner, which decides on the moves, and writes each move into the group's record. The group's own leader reads
 //! the move from there, carries it out, and reports its progress.
 //!
 //! An operator can override the planner in two ways. A group's `destination` lists the nodes that its voters must move to. A
@@ -73,7 +73,7 @@ fn to_planner_move(recorded: Move) -> planner::Move {
 
 impl Directory {
     /// Adapts the directory's number of voters to the cluster's size. The directory never shrinks below three voters, because
-    /// that would leave it on one disk.
+    /// the next smaller size is one voter, on one disk.
     pub(super) fn resize_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let Some(old) = self.catalog.directory() else {
             return;
@@ -159,7 +159,7 @@ impl Directory {
         }
     }
 
-    /// Lets the planner move the groups again whose wait after a stalled move is over.
+    /// Lets the planner move a group again once the retry delay after its stalled move has passed.
     fn allow_due_retries(&mut self, changed: &BTreeMap<u32, GroupRecord>) {
         let now = self.monotonic_now();
         let due = self
@@ -176,7 +176,7 @@ impl Directory {
         }
     }
 
-    /// Returns the groups whose move has just stalled, and schedules their retries. A retry avoids the same target node.
+    /// Returns the groups whose move has just stalled, and schedules their retries. A retry avoids the stalled move's target node.
     fn mark_stalled_moves(&mut self) -> Vec<u32> {
         let now = self.monotonic_now();
         let mut stalled_groups = Vec::new();
@@ -204,6 +204,7 @@ impl Directory {
     /// Passes a record to the planner, and updates the tracking of its move and its deletion.
     pub(super) fn update_planner_record(&mut self, group: &GroupRecord) {
         let id = group.group_id;
+        // Each new revision of the record restarts the tracking of its move. A purged group has no data left to move.
         if group.r#move.is_none() || group.state() == State::Purged {
             self.moves.remove(&id);
         } else if self

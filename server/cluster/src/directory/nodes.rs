@@ -1,7 +1,7 @@
 //! Creates and updates the records of nodes in the directory, which is the Raft group that stores the cluster's metadata.
 //!
 //! The directory's leader writes a node's record on three occasions:
-//! - The node joins the cluster (`enrol`). This binds its id to its *incarnation*, which identifies its data directory.
+//! - The node joins the cluster (`enrol`). This binds its id to its *incarnation*, the random id of its data directory.
 //! - The operator requests another state for the node (`update_node`). The record calls that state the node's `Wish`.
 //! - The leader's periodic tick finds the record outdated (`updated_node_records`), for example after a change of address.
 //!
@@ -30,7 +30,7 @@ pub fn reused_id(node: u32) -> String {
     )
 }
 
-/// Adds a new node to the planner, which places the replicas, and returns the node's first record.
+/// Adds a new node to the planner (the component that places replicas), and returns the node's first record.
 ///
 /// The planner chooses the node's cell, which is a set of nodes that share groups. `predecessor` is the node that had the same
 /// address before.
@@ -45,7 +45,7 @@ pub(crate) fn add_to_planner(
         is_confirmed_down: false,
         ..node
     };
-    // The node has not reported yet, so it is not up.
+    // The node has not reported yet. It is therefore rated `Late`, and gets no replicas for now.
     let (health, replica_count) = (Health::Late, 0);
     planner.set_node(
         record.node_id,
@@ -171,7 +171,8 @@ impl Directory {
     fn updated_node_record(&self, old: &NodeRecord) -> Option<NodeRecord> {
         let id = old.node_id;
         let mut new = old.clone();
-        // The flag marks a node that still runs, but counts as dead because of its disk.
+        // A node is dead after `--dead-after` without a healthy report. `is_failing` marks a dead node that still runs, but whose
+        // disk has failed.
         if self.is_dead(id) && self.has_failed_disk(id) {
             new.is_failing = true;
         }
@@ -203,7 +204,7 @@ impl Directory {
         self.is_dead(node.node_id) && self.unretired_nodes().any(is_successor)
     }
 
-    /// Returns the records of all nodes that have stopped reporting, with the operator's confirmation that they are down. The
+    /// Returns the records of all nodes that have stopped reporting, marked as confirmed down by the operator. The
     /// planner then replaces their replicas even if many nodes have failed at once.
     pub(super) fn confirmed_failures(&self) -> Vec<NodeRecord> {
         self.unretired_nodes()

@@ -4,9 +4,9 @@
 //! The directory, which stores the records of all groups, carries out a replacement in these steps:
 //!
 //! 1. It records the new group, the *import*, under the name `restoring-ID`. The old group is the import's `predecessor`.
-//! 2. One node, the *importer*, receives the data. The import then gets a quorum of voters.
+//! 2. One node, the *importer*, receives the data. Further voters are added until the import has a quorum of its wanted voters.
 //! 3. The import becomes the old group's `successor`. This *seals* the old group: it must refuse all clients.
-//! 4. The old group writes the seal to its own log, in an entry that is called a *fence*.
+//! 4. The old group commits an entry to its own log that makes the seal take effect. That entry is called a *fence*.
 //! 5. One transaction deletes the old group, and gives its tenant to the import.
 //!
 //! A forced replacement (`Fencing::Forced`) does not wait for step 4.
@@ -26,7 +26,8 @@ fn import_name(id: u32) -> String {
     format!("restoring-{id}")
 }
 
-/// Whether `group` is an import that waits to replace `old`. An operator can keep an import by renaming it.
+/// Whether `group` is an import that waits to replace `old`. A renamed group no longer counts as an import, so an operator can keep
+/// it as an ordinary group.
 fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
     group.predecessor == old.group_id && is_import(group)
 }
@@ -40,7 +41,7 @@ pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
     Err(Status::failed_precondition(why))
 }
 
-/// Returns the record of `import` with the name, credentials and settings of `tenant`.
+/// Returns the record of `import` with the name, credentials and settings from the record `tenant`.
 pub(super) fn with_tenant_of(tenant: &GroupRecord, import: &GroupRecord) -> GroupRecord {
     GroupRecord {
         name: tenant.name.clone(),
@@ -76,6 +77,7 @@ impl Directory {
             _ if old.state() == State::Creating => {
                 refuse(format!("group {} has not started yet", label(old)))
             }
+            // Another replacement has already sealed the group. Only a forced request may supersede that replacement.
             _ if old.successor != 0 && !is_repeated && fencing == Fencing::Logged => {
                 refuse(format!(
                     "group {} is being replaced by group {}, and has not logged that yet: start its nodes, or add --force",
@@ -198,10 +200,10 @@ impl Directory {
         Ok(change)
     }
 
-    /// Completes one replacement whose old group has logged its seal. The swap is a separate change, so that it is written in one
-    /// transaction.
+    /// Completes one replacement whose old group has logged its seal (step 5). The leader's periodic tick calls this. The swap of the
+    /// two groups is a separate change, so that it is written in one transaction.
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
-        // A sighting is a node's report on its replica of a group. A report from a superseded history is not credible.
+        // A sighting is a report from a group's leader. It is not credible if a forced quorum recovery has left that leader out.
         let group_with_logged_seal = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
             let is_being_replaced = old.successor != 0 && is_live(old);
@@ -240,7 +242,7 @@ impl Directory {
         };
         let mut change = Change::of_group(old, replaced);
         change.groups.push(GroupRecord {
-            // A pinned group was placed by hand, so the import keeps the number of voters that `prepare_import` has chosen.
+            // The voters of a pinned group were placed by hand. In that case, the import keeps the number that `prepare_import` chose.
             voters: if old.is_pinned {
                 new.voters
             } else {

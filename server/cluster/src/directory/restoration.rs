@@ -1,11 +1,11 @@
-//! The directory's part in restoring a backup for a tenant that has no live group.
+//! The directory's part in restoring a backup for a tenant that has no live (not deleted) group.
 //!
 //! The directory is the Raft group that stores a record of each group. A tenant is the identity in a group's client certificates.
 //! A restore takes two steps. The first records an *import*, a new group that receives the data and serves no client yet. The
 //! second gives that group to the tenant. `replacement.rs` does the same for a tenant that has a live group.
 //!
-//! The tenant may be a deleted one, one from another cluster's directory, or a new one (a *clone*). `wanted` is the group record
-//! that the tenant should have in the end. Its tenant id is 0 for a clone.
+//! The tenant may have had a group that is now deleted, may come from another cluster's directory, or may be new (a *clone*). `wanted`
+//! is the group record that the tenant should have in the end. Its tenant id is 0 for a clone.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
@@ -17,7 +17,7 @@ use crate::internal::tenant_of;
 use crate::record::label;
 use crate::{Change, is_live};
 
-/// The value of `predecessor` in an import that replaces no group.
+/// An import's `predecessor` is the id of the group that it replaces. This value marks an import that replaces no group.
 const NO_GROUP: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
 const RESTORE_LABEL: &str = "restoring";
@@ -30,6 +30,7 @@ fn restore_label_value(wanted: &GroupRecord) -> String {
     }
 }
 
+/// Whether `group` is an import that was recorded for this restore, and does not serve the tenant yet.
 fn is_import_for(group: &GroupRecord, wanted: &GroupRecord) -> bool {
     group.predecessor == NO_GROUP
         && is_import(group)
@@ -99,8 +100,8 @@ impl Directory {
         }
     }
 
-    /// Carries over the credential revocations from the tenant's former record. They may be later than the backup, and a restore
-    /// must not undo them.
+    /// Carries over the credential revocations from the tenant's former record. Credentials may have been revoked after the backup
+    /// was taken, and a restore must not make them valid again.
     fn keep_revocations(
         &self,
         wanted: &mut GroupRecord,
@@ -110,7 +111,8 @@ impl Directory {
             wanted.policy = former.policy;
             wanted.authorities.clone_from(&former.authorities);
         } else if let Some(former_policy) = former.policy {
-            // The former group is purged, so its record has only the numbers of its credential generations.
+            // The former group is purged (its data is gone). Its record keeps only the generation numbers of the newest and the
+            // oldest valid credentials. Each rotation of the credentials starts a new generation.
             let policy = wanted.policy.get_or_insert_default();
             policy.credential_generation = policy
                 .credential_generation
@@ -145,8 +147,8 @@ impl Directory {
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
             ))),
-            // This directory has not allocated the tenant id yet. A later group would get it, and accept the tenant's
-            // certificates.
+            // This directory has not allocated the tenant id yet. A later group would get that id, and would then accept this
+            // tenant's certificates.
             None if wanted.tenant_directory_id == 0 => Err(Status::not_found(format!(
                 "this directory never had tenant {}",
                 wanted.tenant_id

@@ -3,7 +3,7 @@
 //!
 //! Nodes report two things about groups:
 //! - A group's leader reports the group's membership and progress, in a `Sighting`. The record follows that membership.
-//! - A node reports a replica that the record places on it, but that it does not have. That voter is then replaced.
+//! - A node reports a missing replica, which the record lists for that node but the node does not have. That voter is replaced.
 //!
 //! A *move* is a planned change of one voter, from the node `from` to the node `to`. The operator places the voters of a *pinned*
 //! group by hand, so such a group has no moves. An *outcast* is a former member that a forced quorum recovery has left out.
@@ -20,7 +20,8 @@ use super::fences::without_pending_fence;
 use super::histories::record_recovery;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
-/// Whether the reported membership shows that a move has ended. A move that completed before its rollback has also ended.
+/// Whether the reported membership shows that a move has ended. A move that is being undone has ended once its learner is gone, even
+/// if the move completed before it could be rolled back.
 fn has_ended(replica_move: Move, sighting: &Sighting) -> bool {
     let only_removes = replica_move.to == 0;
     let has_target_joined = only_removes || sighting.nodes.contains(&replica_move.to);
@@ -30,7 +31,7 @@ fn has_ended(replica_move: Move, sighting: &Sighting) -> bool {
         && (replica_move.is_undone || (has_target_joined && has_source_left))
 }
 
-/// Returns a new record for a group that an operator has bootstrapped, or `None` if its id is outside the range for such groups.
+/// Returns a new record for a group that an operator has bootstrapped by hand, or `None` if its id is outside the range for such groups.
 fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
     (1..FIRST_GROUP_ID)
         .contains(&group.group_id)
@@ -54,7 +55,7 @@ fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
 }
 
 impl Directory {
-    /// Creates the record of a group that an operator has bootstrapped, without waiting for its leader's report.
+    /// Creates the record of a group that an operator has bootstrapped by hand, without waiting for its leader's report.
     pub fn register(&self, group: &Sighting) -> Result<Change, Status> {
         let id = group.group_id;
         let mut change = Change::default();
@@ -77,7 +78,7 @@ impl Directory {
         };
         let old = &old.clone();
         // After a forced recovery from a lost quorum, two sets of nodes may report different histories of one group. A report from
-        // the rival history is not applied. The group is instead challenged to commit an entry.
+        // the rival history is not applied. `challenge` instead asks the recorded voters to prove their quorum by committing an entry.
         if !self.is_credible(old, sighting) {
             return self.challenge(old, sighting);
         }
@@ -134,6 +135,7 @@ impl Directory {
             }
             let mut new = old.clone();
             new.outcasts.retain(|outcast| *outcast != node);
+            // The voter is removed only if at least two voters remain, and the planner manages the group and is not paused.
             let may_shrink = old.nodes.len() > 2 && !old.is_pinned && !self.cluster().is_paused;
             if may_shrink && old.nodes.contains(&node) {
                 let removal = Move {
@@ -147,8 +149,8 @@ impl Directory {
                     ..current
                 });
                 new.r#move = current_move.or(Some(removal));
-                // The report is kept until that move is gone. Otherwise: 1. the move is undone; 2. the planner starts it again
-                // before the node's next report; 3. this repeats for ever.
+                // The report is kept until the undone move has ended. Otherwise: 1. the move is undone; 2. the planner starts it
+                // again before the node's next report; 3. this repeats for ever.
                 if current_move.is_some_and(|current| current.from != node) {
                     self.missing_replicas.insert((id, node), None);
                 }

@@ -67,7 +67,8 @@ impl Directory {
             moves: self.moves_in_progress().take(MAX_LISTED).collect(),
             blocked_count: saturating_u32(blocked.len()),
             blocked: blocked.into_iter().take(MAX_LISTED).collect(),
-            // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that moves are stopped.
+            // A cell is a set of nodes that share groups. A cell is guarded if so many of its nodes have failed at once that the
+            // planner has stopped replacing and balancing its replicas.
             guarded_cells: self.planner.guarded_cells(),
             ..survey
         }
@@ -134,7 +135,8 @@ impl Directory {
         })
     }
 
-    /// Converts the planner's blocked groups for a response. A deleted group is omitted, unless it keeps a node from leaving.
+    /// Converts the planner's blocked groups for a response. A deleted group is omitted, unless its replica prevents a node from
+    /// leaving the cluster.
     fn describe_blocked(&self, groups: &[planner::Blocked]) -> impl Iterator<Item = Blocked> {
         groups.iter().filter_map(|blocked| {
             let obstacle = match (self.catalog.group(blocked.group)?.state(), blocked.reason) {

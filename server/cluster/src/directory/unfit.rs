@@ -2,11 +2,12 @@
 //! that stores the cluster's metadata.
 //!
 //! Nodes report a voter as *unfit* if it has no usable state, makes no progress, or cannot be reached by its group's leader. A voter
-//! that stays unfit for `--dead-after` has failed. The planner, which places the replicas, then replaces it if another voter works.
-//! The group avoids that node for ten minutes. It also avoids the target node of a replica move that has stalled.
+//! that stays unfit for `--dead-after` has failed. The planner, which places the replicas, then replaces that voter, provided that
+//! another voter of the group works. For ten minutes, the planner places no replica of the group on that node. The same applies to
+//! the target node of a replica move that has stalled.
 //!
-//! A group's leader cannot report an unreachable voter if the directory's leader is on that voter's node. It then transfers its
-//! leadership to a voter that reaches both nodes.
+//! A group's leader cannot report an unreachable voter if the directory's leader is on that voter's node. The group's leader then
+//! transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{Change, list};
 
 /// A voter counts as fit again after this long without a report. The time allows for one lost report.
 const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_REPORT_PERIOD.as_secs() + 2);
-/// How long a group avoids a node on which it has failed.
+/// How long the planner keeps a group off a node on which the group's replica has failed.
 const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 
 /// An unbroken series of reports that one voter is unfit.
@@ -82,8 +83,8 @@ impl Directory {
         self.unfit = entries;
     }
 
-    /// Refuses a quorum recovery that leaves out a member of a working majority. A recovery forces a group that has lost its quorum
-    /// to continue with fewer voters. Without this check:
+    /// Refuses a quorum recovery if a majority of the group's voters still works, and the recovery would leave out one of them. A
+    /// recovery forces a group that has lost its quorum to continue with fewer voters. Without this check:
     /// 1. one member loses its links to the others;
     /// 2. the operator recovers the group on that member;
     /// 3. the others are removed from the group, and their acknowledged writes are lost.

@@ -1,4 +1,4 @@
-//! Keeps a node's copy of the cluster's metadata current.
+//! The rules by which a node keeps its copy of the cluster's metadata current. The caller does all I/O.
 //!
 //! The *directory* is the Raft group that stores the records of all nodes and groups. The *catalog* is a node's copy of them. Each
 //! node finds the directory's leader and sends it periodic reports. The responses carry the records that the catalog lacks.
@@ -15,7 +15,8 @@ use multiraft_proto::cluster::{ClusterRecord, ReportRequest, ReportResponse, Sig
 
 use crate::{Catalog, position};
 
-/// How long the catalog counts as current after the node has sent a successful report. A leader responds within a second.
+/// How long the catalog counts as current after the node has sent a successful report. A working leader responds to a
+/// report within a second.
 pub const CONTACT_LIFETIME: Duration = Duration::from_millis(2500);
 /// How often a node reports unfit voters, which have no usable state, make no progress, or are unreachable.
 pub const UNFIT_REPORT_PERIOD: Duration = Duration::from_secs(5);
@@ -32,10 +33,10 @@ pub struct Contact {
 }
 
 impl Contact {
-    /// Returns the contact with `peer`, from its response to a report that was sent at `sent_at`. The catalog must already include
-    /// the response's records.
+    /// Builds a `Contact` from the response of `peer` to a report that was sent at `sent_at`. The catalog must already include the
+    /// response's records.
     ///
-    /// Returns `None` if the peer is not the leader, or leads another generation or history of the directory.
+    /// Returns `None` if the peer is not the leader (its response has term 0), or if its records have another generation or diverge.
     pub fn of(
         peer: NodeId,
         response: &ReportResponse,
@@ -63,7 +64,7 @@ impl Contact {
 }
 
 /// Returns the nodes that a search for the leader asks first: the directory's voters, a few other nodes, and `node` itself.
-/// `random` selects the other nodes.
+/// `random` selects the other nodes. A retired (permanently removed) node is never selected.
 pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSet<NodeId> {
     let others = catalog
         .nodes()

@@ -78,21 +78,21 @@ impl Settings {
 /// An action that the node performs after a step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Send a health check or probe to a peer. The outcome is [`Input::Responded`] or [`Input::NoResponse`].
+    /// Send a peer either a padded health check or a minimal probe. The outcome is [`Input::Responded`] or [`Input::NoResponse`].
     Ask(NodeId, CheckKind),
-    /// Send a notice about disk space to a peer, as these requests in order. The outcome is always [`Input::Notified`], even after
-    /// a failure.
+    /// Send a notice about disk space to a peer. The notice consists of these requests, which are sent in order. The outcome is
+    /// always [`Input::Notified`], even after a failure.
     Notify(NodeId, Arc<[PeerRequest]>),
     /// Read the replication progress of groups that this node leads. The outcome is [`Input::Visited`].
     Visit(Scope),
-    /// Check that a follower keeps up, by waiting for it to apply a read index. The outcome is [`Input::TestPassed`] or
-    /// [`Input::TestFailed`].
+    /// Check that this node's follower in the group keeps up, by waiting for it to apply a read index. The outcome is
+    /// [`Input::TestPassed`] or [`Input::TestFailed`].
     Test(GroupId),
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
     /// Transfer the leadership of one group to a peer.
     Transfer(GroupId, NodeId),
-    /// Reject the appended entries of these groups, to save disk space. The set replaces any earlier one.
+    /// Reject the entries that the leaders of these groups send, to save disk space. The set replaces any earlier set.
     Decline(Arc<BTreeSet<GroupId>>),
     /// Announce these replicas to watchers as ready, although no leader has confirmed yet that they are members.
     Announce(Vec<GroupId>),
@@ -226,7 +226,8 @@ impl Health {
     }
 
     /// Decides which peers are healthy, and whether this node is isolated. A node that sees a problem checks all its peers, to
-    /// distinguish its own fault from one that all nodes share.
+    /// distinguish its own fault from a fault that all nodes share. Otherwise, it checks only the peers that it suspects, such as
+    /// those with a voter that makes no progress.
     fn evaluate_peers(
         &mut self,
         context: StepContext,
@@ -250,6 +251,7 @@ impl Health {
                 Enrolment::Unconfirmed => true,
                 Enrolment::Confirmed => false,
             };
+        // A sick disk is full, slow or failed.
         let is_in_trouble = lacks_any_leader
             || observed.disk.is_sick()
             || leaderless().next().is_some()
@@ -267,6 +269,7 @@ impl Health {
         verdicts.reached.insert(settings.node);
         // A lossy path to a peer drops large packets. Heartbeats still pass, so a known leader does not rule out isolation.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
+        // `peers.is_alone()` means that this node and the peers that respond are a minority, and that none of them knows a leader.
         let is_alone = (lacks_any_leader || has_lossy_path) && self.peers.is_alone();
         self.isolated_since = is_alone.then(|| self.isolated_since.unwrap_or(now));
         verdicts.is_isolated = self
@@ -302,6 +305,7 @@ impl Health {
         let long_replays = self.replaying.older_than(now, settings.settling_time());
         verdicts.long_replays = long_replays.map(|(group, _)| group).collect();
 
+        // The state is worse if another replica is cut off, another path is lossy, or the node can no longer append entries.
         let has_worsened = !verdicts.cut_off.is_subset(&self.last.cut_off)
             || !verdicts.lossy_peers.is_subset(&self.last.lossy_peers)
             || (self.last.condition().takes_entries() && !verdicts.condition().takes_entries());
@@ -311,7 +315,7 @@ impl Health {
         verdicts.is_evicting = now < self.evicts_until;
     }
 
-    /// Moves leaderships away while this node is unhealthy, and asks for them again afterwards.
+    /// Transfers this node's leaderships to healthy peers while it is unhealthy, and asks for them back when it has recovered.
     fn shift_leadership(
         &mut self,
         context: StepContext,
@@ -340,6 +344,7 @@ impl Health {
     }
 }
 
+/// Whether the nodes that pass `is_counted` are a quorum. A joint configuration needs a majority of both its voter sets.
 fn is_quorum(members: &Configuration, is_counted: impl Fn(NodeId) -> bool) -> bool {
     joint_vote(members.halves(), |node| Some(is_counted(node))) == VoteResult::Won
 }

@@ -1,17 +1,20 @@
-//! Tracks failed and slow client calls. Each outcome is recorded immediately, because the routing of the next call depends on it.
+//! Tracks the failed and slow client calls of a node, for call routing and for the node's health evaluation. Each outcome is recorded
+//! immediately, because the routing of the next call depends on it.
 //!
-//! A streak is a run of consecutive failed calls of one group.
+//! A node sends each call to a *member*, which is a node with a replica of the call's group. A *streak* is a run of consecutive failed
+//! calls of one group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use multiraft_engine::types::{GroupId, NodeId};
 
-/// A call that is abandoned after waiting this long counts as failed, even if its client has cancelled it.
+/// A call that ends without success after this long counts as failed, even if its client has cancelled it. A member that has had a
+/// call for this long counts as slow.
 pub const LONG_WAIT: Duration = Duration::from_millis(400);
 /// The minimum duration of a streak that is reported. A shorter streak may be caused by an election.
 const MIN_FAILING_TIME: Duration = Duration::from_secs(4);
-/// How long a failure or a slow call is remembered. A success ends a streak of failures earlier.
+/// How long a failure or a slow call is remembered. A successful call ends a streak at once.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(8);
 /// How long a stream stays open on a replica that is out of service. An election or a replica's start takes less time.
 const STREAM_OUTAGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +27,8 @@ pub struct Calls {
     last_slow_at: BTreeMap<(GroupId, NodeId), Duration>,
 }
 
-/// Consecutive failed calls of one group: the times of the first and last failure, and the member of the last one.
+/// Consecutive failed calls of one group: the times of the first and last failure, and the member to which the last failed call was
+/// sent.
 #[derive(Debug)]
 struct Streak {
     first: Duration,
@@ -67,7 +71,7 @@ impl Calls {
             .is_some_and(|at| now < *at + FAILURE_LIFETIME)
     }
 
-    /// Forgets old outcomes. Returns the groups with a long streak, each with the member of its last failure.
+    /// Forgets old outcomes. Returns the groups whose streak has lasted `MIN_FAILING_TIME`, each with the member of its last failure.
     pub fn failing(&mut self, now: Duration) -> BTreeMap<GroupId, NodeId> {
         self.last_slow_at
             .retain(|_, at| now < *at + FAILURE_LIFETIME);
