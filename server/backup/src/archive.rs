@@ -67,11 +67,12 @@ impl Archive {
         self.bucket.folders(&self.path(GROUPS))
     }
 
-    /// Lists the bases and slices ("pieces") of all timelines of a group, in order. Slices whose base was never uploaded are
-    /// omitted.
+    /// Lists the bases and slices (together called "pieces") of all timelines of a group, in order. Slices whose base was never
+    /// uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
-        // `parts` splits the listing into consecutive runs. A detached run consists of slices that continue no listed base.
+        // `parts` splits the listing into consecutive parts. A detached part consists of slices that continue no listed base. The
+        // header of its last slice tells whether that base was lost or never uploaded.
         for (is_detached, part) in parts(&objects) {
             match is_detached.then(|| self.header(&part[part.len() - 1])) {
                 // The base of these slices never finished its upload, so they are omitted.
@@ -89,7 +90,7 @@ impl Archive {
         self.bucket.erase(&self.path(group_folder(group)))
     }
 
-    /// Encrypts and uploads an object, and returns its size.
+    /// Encrypts and uploads an object, and returns its size. `expected_bytes` only determines the part size of a multipart upload.
     pub(crate) fn put(
         &self,
         name: impl Name,
@@ -161,10 +162,10 @@ impl Archive {
             .map(drop)
     }
 
-    /// Returns the index and the content of the last readable one of these copies.
+    /// Returns the last readable copy of the records: its index in `copies`, and its content.
     ///
-    /// One flipped bit can look like an unknown key or format, so a single copy with such an error is skipped. Two in a row end
-    /// the search, because this reader then really lacks the key or does not support the format.
+    /// One flipped bit can look like an unknown key or format, so a single copy with such an error is skipped. Two such copies in a
+    /// row end the search, because this reader then really lacks the key or does not support the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
         let (mut first_error, mut unsupported_in_a_row) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
@@ -195,7 +196,7 @@ impl Archive {
         self.put_records_on(0, records, term)
     }
 
-    /// Uploads all copies of one version of the records, and returns the name of the last copy.
+    /// Uploads all copies of one version of the records to `timeline`, and returns the name of the last copy.
     pub fn put_records_on(
         &self,
         timeline: u32,
@@ -208,6 +209,7 @@ impl Archive {
             (position(&records.cluster.unwrap_or_default()), term),
             Time::now().minus(Duration::from_millis(1)),
         );
+        // The copies get distinct names through timestamps that are one millisecond apart.
         for _ in 0..RECORDS_COPIES {
             name.time.0 += 1;
             self.put_message(name, records)?;

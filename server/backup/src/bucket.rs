@@ -1,4 +1,6 @@
-//! Blocking access to an S3 bucket or to a local directory.
+//! Lists, reads, writes and deletes the backup's objects, in an S3 bucket or in a local folder (a `file://` bucket).
+//!
+//! The calls block. The main caller is `Archive`, which represents the objects of one cluster.
 
 mod location;
 mod transfer;
@@ -25,7 +27,7 @@ use crate::time::Time;
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
-    /// The local directory of a `file://` URL.
+    /// The local folder of a `file://` URL.
     root: Option<PathBuf>,
     pub(crate) keys: Keyring,
     runtime: Handle,
@@ -74,7 +76,8 @@ impl Bucket {
         self.folders("")
     }
 
-    /// Returns the earlier of this machine's time and the bucket's, so that one wrong clock cannot cause a deletion.
+    /// Returns the earlier of this machine's time and the newest upload time that the bucket has listed. Backups expire by this time,
+    /// so a single clock that is ahead cannot cause a deletion.
     pub(crate) fn now(&self) -> Time {
         Time::now().min(Time(self.newest_upload_millis.load(Ordering::Relaxed)))
     }
@@ -144,7 +147,7 @@ impl Bucket {
         Ok(numbers)
     }
 
-    /// Lists the objects below a folder whose names sort after `after` and can be parsed, in order.
+    /// Lists the objects below a folder, in order. Only names that sort after `after`, and that `parse` accepts, are included.
     pub(crate) fn list<N: Ord>(
         &self,
         folder: &str,

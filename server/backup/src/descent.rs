@@ -1,10 +1,11 @@
-//! Checks whether a group's current state descends from its backup. Only then may the backup continue with an incremental upload.
+//! Checks whether a group's current state descends from its backup. The group's leader runs this check, because it may continue the
+//! backup with an incremental upload only in that case.
 //!
 //! A backup starts with a full copy of the group, a *base*. Each later upload is a *slice*, with the changes since the previous
 //! one. A base and its slices form a *chain*. All chains of one history of the group are stored in one *timeline*, and a different
 //! history starts a new timeline.
 //!
-//! Ids, terms and indexes cannot prove descent:
+//! Ids, terms and indexes cannot prove descent, as this sequence shows:
 //!
 //! 1. All volumes are rolled back to earlier copies.
 //! 2. The group uses the same terms, indexes and revisions for other writes.
@@ -54,7 +55,7 @@ pub enum Descent {
 }
 
 impl Descent {
-    /// Converts the result of a comparison of digests.
+    /// Returns `Proven` if the digests match, and `Diverged` if they differ.
     fn by_digest(matches: std::io::Result<bool>) -> Result<Self, Error> {
         Ok(if matches.map_err(Error::Source)? {
             Self::Proven
@@ -65,7 +66,8 @@ impl Descent {
 }
 
 impl Tip {
-    /// Returns the revision at which the chain ends. The `Cut` that is passed to [`Self::descent`] must start after it.
+    /// Returns the revision at which the chain ends. The `Cut` (a view of the group's state) that is passed to [`Self::descent`] must
+    /// hold the changes after this revision.
     pub fn revision(&self) -> Option<i64> {
         self.position.map(|position| position.revision)
     }
@@ -86,7 +88,7 @@ impl Tip {
         }
     }
 
-    /// Whether the chain was written after a quorum recovery that a group in `term` has not been through.
+    /// Whether the chain was written after a quorum recovery (a forced recovery from a lost quorum) that a group in `term` has missed.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
         self.recoveries(self.term) > self.recoveries(term)
     }
@@ -113,10 +115,11 @@ impl Tip {
         {
             return Ok(Descent::Diverged);
         }
-        // After a later compaction, the group's digest covers only some of the keys at the end of the chain.
+        // A compaction beyond the chain's end can drop changes that the chain lacks, so the two digests cannot be compared.
         if cut.compacted() > end {
             return Ok(Descent::Unknown);
         }
+        // The stored digest is directly comparable only if the group has had no compaction since the chain's end.
         match self.digest.filter(|_| cut.compacted() == self.compacted) {
             Some(digest) => Descent::by_digest(cut.follows_digest(digest)),
             None => Ok(Descent::NeedsJoin),
@@ -195,7 +198,7 @@ impl Archive {
     }
 }
 
-/// Turns an unreadable object into a warning and `None`.
+/// Logs a warning and returns `None` if `read` has failed on a permanently unreadable object. Other errors are passed on.
 fn unless_unreadable<T>(read: Result<T, Error>) -> Result<Option<T>, Error> {
     match read {
         Err(error) if error.is_unreadable() => {

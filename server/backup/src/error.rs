@@ -64,7 +64,7 @@ pub enum Error {
     NoOldBase { group: u32, lost: Moment },
     #[error("the base of group {group} is missing: `multiraft backup now` uploads one")]
     NoBase { group: u32 },
-    /// An object is missing from a sequence of changes. Unlike a gap, this is damage.
+    /// An object is missing from a sequence of changes. Unlike `Gap`, this error means that the backup is damaged.
     #[error(
         "an object of group {group} is missing after {last}, which --revision can still restore"
     )]
@@ -83,6 +83,7 @@ pub enum Error {
     /// The backup is ahead of this replica, so the replica cannot continue it.
     #[error("the bucket has entry {index} of group {group}, and this replica does not")]
     Ahead { group: u32, index: u64 },
+    /// A later recovery of the directory has excluded this node, so the node's copy of the records is outdated.
     #[error(
         "the bucket has the records of a recovery that has retired this node. If all volumes were set back to a time before that \
          recovery, `multiraft backup now --base` continues the backup"
@@ -110,7 +111,8 @@ impl From<Error> for io::Error {
 }
 
 impl Error {
-    /// Classifies an I/O error that occurred while `object` was read. A wrapped error of the bucket is returned unchanged.
+    /// Classifies an I/O error that occurred while `object` was read. A wrapped error of the bucket is returned unchanged. Invalid or
+    /// truncated data counts as damage. Any other error is attributed to the temporary (scratch) file that a restore writes.
     pub(crate) fn reading(object: &str, error: io::Error) -> Self {
         error
             .downcast()

@@ -1,7 +1,8 @@
-//! Backup heartbeats distinguish an idle group from one whose uploads have stopped. They are unrelated to Raft's heartbeats.
+//! Defines and reads backup heartbeats, which distinguish an idle group from a group whose uploads have stopped. They are unrelated to
+//! Raft's heartbeats.
 //!
 //! A heartbeat is an object in the bucket. It has a [`Claim`] for each group that its node backs up: where the backup ends, and
-//! until when it is known to be complete. Each node overwrites two such objects alternately. No restore needs them.
+//! until when that backup is known to be complete. Each node overwrites two such objects alternately. No restore needs them.
 //!
 //! `docs/internals/backup.md#heartbeats` has the schedule, the data losses that heartbeats reveal, and the limits of their times.
 
@@ -31,7 +32,7 @@ pub struct Heartbeat {
     /// The node's backup interval.
     #[prost(uint64, tag = "2")]
     pub interval_millis: u64,
-    /// The node's retention time.
+    /// The time for which the node keeps backups (`--backup-keep`).
     #[prost(uint64, tag = "3")]
     pub keep_millis: u64,
     #[prost(message, repeated, tag = "4")]
@@ -42,8 +43,8 @@ pub struct Heartbeat {
 ///
 /// `timeline` identifies a branch of the group's history. Each quorum recovery or rollback begins a new one.
 ///
-/// The directory (the cluster's metadata group) uses the fields differently: `timeline` is the generation of its records, and
-/// `index` is their revision.
+/// The directory (the cluster's metadata group) uses the fields differently: `timeline` is the generation of its records, which rises
+/// with each recovery of the directory, and `index` is their revision.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Claim {
     #[prost(uint32, tag = "1")]
@@ -63,14 +64,15 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Clears a `complete_millis` that lies in the future, because no later claim would replace it.
+    /// Clears a `complete_millis` that is later than `now`. Such a time comes from a clock that was ahead, and would outrank the
+    /// correct times of later claims.
     pub fn retract_after(&mut self, now: Time) {
         if Time(self.complete_millis).minus(ORDER_TOLERANCE) > now {
             self.complete_millis = 0;
         }
     }
 
-    /// Returns the claimed end of the backup, in a form that can be compared.
+    /// Returns the claimed end of the backup as `(timeline, revision, index)`. A later end compares as greater.
     pub fn end(&self) -> (u64, i64, u64) {
         (self.timeline, self.revision, self.index)
     }
@@ -99,7 +101,7 @@ impl Heartbeats {
         self.newest.as_ref().map(|newest| Time(newest.millis))
     }
 
-    /// Fails if the bucket has a heartbeat that is later than this machine's clock.
+    /// Fails if this machine's time `now` is more than `TOLERANCE` before the bucket's timestamp of the last heartbeat.
     pub fn check_clock(&self, now: Time) -> Result<(), Error> {
         if now < self.stored.minus(TOLERANCE) {
             return Err(Error::ClockBehind {
@@ -121,8 +123,8 @@ impl Heartbeats {
         Some(Keep(Duration::from_millis(newest.keep_millis)))
     }
 
-    /// Whether a backup that is complete until the time `complete` is late at `now`. A running leader would have claimed a later
-    /// time by then.
+    /// Whether a group's backup is late. `complete` is the time up to which the backup has all changes. The backup is late if a running
+    /// leader would have claimed a later time by `now`.
     pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             let interval = Duration::from_millis(newest.interval_millis);
@@ -147,7 +149,7 @@ impl Heartbeats {
 }
 
 impl Archive {
-    /// Reads the heartbeats. A listing that is made afterwards includes all objects that they claim.
+    /// Reads the heartbeats of all nodes. A listing of the bucket that is made after this call includes all objects that they claim.
     pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {

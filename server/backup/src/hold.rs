@@ -1,6 +1,6 @@
 //! Suspends the deletion of old backups after a node's start and after a jump of its wall clock.
 //!
-//! Such a suspension is a *hold*. It protects against a wrong clock: 1. a single node stores its backups on a local disk, so their
+//! Such a suspension is a *hold*. It prevents this failure: 1. a single node stores its backups on a local disk, so their
 //! ages come from its own clock; 2. that clock jumps ahead by a week; 3. all backups but the newest ones look expired.
 
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub struct Hold {
     /// The retention time.
     keep: Keep,
     /// The wall time minus the monotonic time at the last reading. A jump of the wall clock changes this difference.
-    origin: Option<Time>,
+    clock_offset: Option<Time>,
     /// The end of the hold, by the monotonic clock.
     end: Duration,
 }
@@ -27,21 +27,22 @@ impl Hold {
     pub fn new(keep: Keep) -> Self {
         Self {
             keep,
-            origin: None,
+            clock_offset: None,
             end: Duration::ZERO,
         }
     }
 
     /// Records a reading of both clocks, and returns how long deletions remain suspended.
     ///
-    /// After a jump forwards, the hold lasts until the objects from before that jump have really expired.
+    /// The result is `None` if deletions are allowed. After a jump forwards, the hold lasts for the whole retention time, so that the
+    /// objects from before the jump have really expired when it ends.
     pub fn look(&mut self, wall: Time, monotonic: Duration) -> Option<Duration> {
-        let origin = wall.minus(monotonic);
-        match self.origin.replace(origin) {
+        let clock_offset = wall.minus(monotonic);
+        match self.clock_offset.replace(clock_offset) {
             // The first reading follows the node's start. `period` is the interval between two rounds of deletions.
             None => self.end = monotonic + self.keep.period().min(HOLD_AFTER_START),
             // `margin` is the extra time for which backups are kept after they expire, so a smaller jump is harmless.
-            Some(last) if last < origin.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) => {
+            Some(last) if last < clock_offset.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) => {
                 tracing::warn!(
                     "the clock has jumped ahead, so this node deletes no backup for the time of --backup-keep"
                 );

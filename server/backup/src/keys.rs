@@ -1,4 +1,6 @@
-//! The key file: one key of 32 bytes on each line, in base64. The first key encrypts, and all keys decrypt.
+//! Reads and extends the key file, which holds the keys that encrypt the backup's objects.
+//!
+//! The file has one key of 32 bytes on each line, in base64. The first key encrypts, and all keys decrypt.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -5,16 +5,16 @@
 //! *chain*, and a restore merges the objects of one chain.
 //!
 //! The *directory* is the cluster's metadata group. It is backed up too, because its records say which group belongs to which
-//! tenant.
+//! *tenant* (one key-value store, as its clients see it).
 //!
 //! | Module | Job |
 //! |---|---|
 //! | `procedures` | The commands: restores into a cluster, checks, erasures and requested uploads |
 //! | `point` | Reads a tenant's state at one restore point, with warnings if that point is uncertain |
 //! | `ship`, `restore`, `retention` | Upload objects, merge them into a snapshot, and delete expired ones |
-//! | `descent`, `rollback` | Check that the history of a group, or of the directory, includes what the bucket holds |
+//! | `descent`, `rollback` | Check that the history of a group, or of the directory, continues the history in the bucket |
 //! | `tenants` | Reads the directory's records from the bucket |
-//! | `heartbeat` | The nodes' periodic reports of how far each chain must reach |
+//! | `heartbeat` | The nodes' periodic reports of where each chain ends; unrelated to Raft's heartbeats |
 //! | `plan`, `marks` | Select the objects for a restore point, and map times to revisions; without I/O |
 //! | `dates`, `hold` | Detect wrong clocks, and suspend deletions after a clock jump; without I/O |
 //! | `archive` | Gives access to the objects of one cluster |

@@ -5,7 +5,8 @@
 use crate::object::Mark;
 use crate::time::Time;
 
-/// The maximum number of marks of one group, which take 16 KiB. During a longer outage of the bucket, marks are thinned out.
+/// The maximum number of marks of one group. That many marks take 16 KiB. During a long outage of the bucket, some marks are dropped
+/// ("thinned out") to stay within this limit.
 pub(crate) const MAX_MARKS: usize = 1024;
 
 /// The marks of one group that have not been uploaded yet.
@@ -24,7 +25,7 @@ impl Marks {
         self.behind_since
     }
 
-    /// Records that the bucket lacks a change at `now`, unless it has lacked one since an earlier time.
+    /// Records that the bucket lacks a change as of `now`. An earlier `behind_since` is kept.
     pub fn note_behind(&mut self, now: Time) {
         self.behind_since.get_or_insert(now);
     }
@@ -55,8 +56,8 @@ impl Marks {
         self.note_behind(now);
     }
 
-    /// Drops marks to make room. Time is divided into equal steps, and only the first mark and the last mark of each step are kept.
-    /// The step doubles as the outage gets longer.
+    /// Drops marks to free space. Time is divided into equal steps, and the last mark of each step is kept, as is the oldest mark of
+    /// the list. The length of a step doubles as the outage gets longer.
     fn thin(&mut self) {
         let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
@@ -85,6 +86,7 @@ impl Marks {
     pub fn on_shipped(&mut self, time: Time, revision: i64) {
         self.list.retain(|mark| mark.revision > revision);
         self.list.shrink_to_fit();
+        // Marks can be missing only between two remaining marks, so the flag is cleared once fewer than two remain.
         self.is_thinned &= self.list.len() > 1;
         self.behind_since = self.list.first().map(|mark| Time(mark.millis));
         if self.last.is_none_or(|last| last.revision < revision) {

@@ -1,7 +1,7 @@
 //! The names of the objects in a backup bucket. They are relative to the cluster's folder.
 //!
-//! The bucket holds the records of the directory (the cluster's metadata group), the data of each group, and a heartbeat of each
-//! node. A group's data consists of full copies (bases) and incremental uploads (slices).
+//! The bucket holds the records of the directory (the cluster's metadata group), the data of each group, and a heartbeat (a periodic
+//! progress report) of each node. A group's data consists of full copies (bases) and incremental uploads (slices).
 //!
 //! ```text
 //! records/GENERATION-REVISION-TERM-TIME
@@ -11,8 +11,11 @@
 //! ```
 //! The numbers in the last path segment have 20 digits, so names sort numerically. Readers ignore any other name.
 //!
-//! The directory's generation rises with each recovery of the directory. `GENERATION` holds it in its lower 16 bits, and the
-//! records' timeline ([`RecordsName::timeline`]) in its upper 16 bits. Every release therefore sorts a later timeline last.
+//! A *timeline* is one branch of a group's history. A new timeline begins when the group loses writes that the bucket already has.
+//!
+//! The directory's *generation* is a number that rises with each recovery of the directory. The lower 16 bits of `GENERATION` hold
+//! that number, and the upper 16 bits hold the records' timeline ([`RecordsName::timeline`]). A later timeline therefore sorts last,
+//! even for a release that reads the whole field as the generation.
 
 use std::fmt::{self, Display};
 
@@ -25,7 +28,8 @@ pub trait Name: Display + Copy + Ord {
     fn parse(text: &str) -> Option<Self>;
 }
 
-/// One history of a group. A quorum recovery or a rollback reuses revisions, and so begins another timeline.
+/// One history of a group. A forced recovery from a lost quorum, or a rollback of the disks to earlier copies, makes the group reuse
+/// revisions. Each such event therefore begins another timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {
     pub group: u32,
@@ -71,6 +75,7 @@ pub enum Kind {
 pub struct Piece {
     pub timeline: Timeline,
     pub revision: i64,
+    /// The index of the last log entry that the content includes.
     pub index: u64,
     pub kind: Kind,
     /// The writer's time, just after it read the content.
@@ -141,7 +146,8 @@ impl Display for Piece {
 /// The version of the directory's records: `((generation, revision), term of the directory's leader)`.
 pub type RecordsPosition = ((u32, u64), u64);
 
-/// The number of bits for the generation. They suffice, because the range of directory group ids limits the generations.
+/// The number of bits for the generation. They suffice, because each generation needs its own id from the small range of group ids
+/// that is reserved for the directory.
 const GENERATION_BITS: u32 = 16;
 
 /// The name of an object with all records of the directory.
@@ -199,6 +205,7 @@ impl Display for RecordsName {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeartbeatName {
     pub node: u32,
+    /// Which of the node's two objects this is: `false` for slot 0, and `true` for slot 1.
     pub slot: bool,
 }
 

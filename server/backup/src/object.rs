@@ -38,20 +38,21 @@ pub struct Header {
     /// A checksum of the group's state. It is `None` while a compaction is still removing old revisions.
     #[prost(fixed64, optional, tag = "1")]
     pub digest: Option<u64>,
-    /// A checksum of the group's settings, from which the next leader learns whether they have changed.
+    /// A checksum of the group's leases, users and roles. The next leader uses it to detect a change of these settings.
     #[prost(fixed64, tag = "2")]
     pub settings_sum: u64,
     /// The times at which the group reached the revisions in this object.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// Set on a base if the preceding slices had all changes up to it when it was written. A gap before that base therefore means
-    /// that an object is lost.
+    /// Set on a base if the preceding slices reached the base's revision when the base was written. Missing revisions before such a
+    /// base therefore mean that an object is lost.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
     /// Set on a slice if its base was still uploading. The absence of that base is therefore not damage.
     #[prost(bool, tag = "5")]
     pub lacks_base: bool,
-    /// Whether some `marks` were dropped during an outage. The group may then have changed between two of the remaining ones.
+    /// Whether some `marks` were dropped to save memory during an outage of the bucket. The group may then have changed between two
+    /// of the remaining marks.
     #[prost(bool, tag = "6")]
     pub is_thinned: bool,
 }
@@ -68,7 +69,7 @@ pub struct Mark {
 /// A function that writes the body of an object.
 pub type Body<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// Writes an object with this header and body, compressed and encrypted with the first key.
+/// Writes an object with this header and body, compressed and encrypted with the first key of `keys`.
 pub fn write(
     out: &mut dyn Write,
     keys: &Keyring,
@@ -210,12 +211,14 @@ struct Decrypting {
     from: Box<dyn Read>,
     /// `None` after the last chunk.
     cipher: Option<DecryptorBE32<ChaCha20Poly1305>>,
+    /// The plaintext of the current chunk. The reader has taken its first `consumed` bytes.
     chunk: Vec<u8>,
     consumed: usize,
 }
 
 impl BufRead for Decrypting {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        // The next chunk is read once the current one is consumed. Only the object's last chunk is shorter than `full`.
         if let Some(mut cipher) = self.cipher.take_if(|_| self.consumed == self.chunk.len()) {
             let (mut chunk, full) = (std::mem::take(&mut self.chunk), CHUNK_BYTES + TAG_BYTES);
             self.consumed = 0;

@@ -1,14 +1,16 @@
 //! Determines which restore points a listing of the bucket offers, and which objects each point needs. This module has no I/O.
 //!
 //! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The name of such an object is a `Piece`.
-//! It gives the revision and the time at which the object ends. Its `from` is the revision that a slice follows, or the oldest
-//! revision that a base contains. A restore reads one base and the slices after it. A missing slice leaves a *hole*.
+//! That name gives the revision and the time at which the object ends. Its `from` is the revision that a slice follows, or the oldest
+//! revision that a base contains. A restore reads one base and the slices after it. A missing slice leaves a *hole*, which is damage.
+//! A *gap* is any range of revisions that cannot be restored, for example because the group compacted them before their upload.
 //!
 //! To restore to a time, that time must be translated into a revision. The header of each object therefore has *marks*, which
 //! record the revision that the group had at certain times.
 //!
 //! The functions divide a sorted listing into ever smaller parts:
-//! - A *history* has all objects of one tenant. It can span several groups, because a restore can replace the tenant's group.
+//! - A *history* has all objects of one tenant (one key-value store, as its clients see it). It can span several groups, because a
+//!   restore can replace the tenant's group.
 //! - A *line* has the objects of one timeline of one group. A quorum recovery or a rollback reuses revisions, and so starts a new
 //!   timeline.
 //! - A *run* is one base, and all slices before the next base.
@@ -198,7 +200,7 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
 /// A function that downloads the header of an object.
 pub type ReadHeader<'a> = &'a dyn Fn(&Listed) -> Result<Header, Error>;
 
-/// Plans the restore of a point, from the newest line that spans it. `group` is the tenant's newest group.
+/// Plans the restore of a point, from the newest line that spans the point. `group` is the tenant's newest group.
 pub fn plan(
     group: u32,
     history: &[Listed],
@@ -236,6 +238,7 @@ pub fn plan(
         let found = match point {
             Point::Newest => Some((Moment::end_of(last), line.len())),
             Point::Revision(revision) if revision > last.revision => {
+                // The point is beyond this line, but an older line may reach it. The highest end is kept for the error message.
                 below = below
                     .filter(|below| below.revision > last.revision)
                     .or(Some(Moment::end_of(last)));
@@ -374,6 +377,8 @@ fn revision_at(
             time: Time(mark.millis),
         };
         let is_last = next.is_some_and(|next| next.name.revision == mark.revision);
+        // If marks were dropped, the group may have changed between this mark and `time`. The mark is still exact if it has the
+        // object's last revision, or lies within `PRECISION` of `time`.
         if is_thinned && !is_last && time.minus(PRECISION) > moment.time {
             return Ok(TimeLookup::Approximate(moment, ended));
         }
@@ -382,8 +387,9 @@ fn revision_at(
     let Some(previous_end) = previous_end else {
         return Ok(TimeLookup::BeforeLine);
     };
-    // No mark shows a newer revision at `time`. The previous object's end is then the result, if no object is missing after it or
-    // the group was still idle.
+    // No mark shows a newer revision at `time`. The result is then the previous object's end, in either of two cases:
+    // - `continues`: no revision is missing between that object and `next`.
+    // - `was_idle`: a mark shows that the group still had that object's revision at `time`.
     let continues = next.is_none_or(|Listed { name, .. }| {
         name.from <= previous_end.revision + i64::from(name.is_base())
     });
@@ -391,6 +397,8 @@ fn revision_at(
         .iter()
         .any(|mark| mark.millis >= time.0 && mark.revision <= previous_end.revision);
     let has_changed = next.is_some_and(|next| next.name.revision > previous_end.revision);
+    // The result is approximate if the group has changed at an unknown time after `previous_end`, because the marks for that period
+    // are lost. A `time` within `PRECISION` of `previous_end` still counts as exact.
     if continues
         && has_changed
         && !was_idle
@@ -402,7 +410,8 @@ fn revision_at(
     if continues || was_idle {
         return Ok(TimeLookup::Exact(previous_end, ended));
     }
-    // Objects are missing after `previous_end`, and the group may have changed in them.
+    // Revisions are missing after `previous_end`, and the group may have reached them by `time`. If `previous_end` is restorable and a
+    // slice comes next, an object was lost between the two, which is a hole.
     match next.filter(|next| !next.name.is_base()) {
         Some(slice)
             if ranges(&line[..ended])
@@ -418,9 +427,9 @@ fn revision_at(
     }
 }
 
-/// Selects the objects that restore `moment`: the newest base before it, and that base's slices.
+/// Selects the objects that restore `moment`: the newest base before that moment, and that base's slices.
 ///
-/// If that chain ends too early, a later base is used that still contains the revision. Returns `None` if there is none.
+/// If that chain ends too early, the plan uses a later base that still contains the revision. Returns `None` if no base does.
 /// `ended` is the number of the line's objects that end at or before the point.
 fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
     let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));

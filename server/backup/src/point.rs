@@ -1,6 +1,8 @@
 //! Downloads and verifies the backed-up state at one restore point. Exports, restores and their dry runs all use this module.
 //!
-//! A restore replaces a group with a new one that has the same owner (*tenant*), so a tenant's history can span several groups.
+//! A *tenant* is one key-value store, as its clients see it. A restore moves the tenant to a new group, so a tenant's history can span
+//! several groups.
+//!
 //! Each group's backup consists of full copies (*bases*), each followed by incremental uploads. A quorum recovery or a rollback
 //! starts a new branch of that history (a *timeline*).
 
@@ -34,6 +36,7 @@ pub struct Choice {
     pub plan: Plan,
     /// The highest revision that any of the tenant's groups and timelines has in the bucket.
     pub highest: i64,
+    /// The time of the tenant's last object in the bucket.
     pub last_upload: Time,
     /// The ways in which the point may differ from the one that was asked for.
     pub warnings: Vec<String>,
@@ -48,7 +51,7 @@ impl Choice {
 }
 
 impl Tenants {
-    /// Downloads and verifies all objects that the point needs. `progress` counts the bytes of their streams.
+    /// Downloads and verifies all objects that the point needs. `progress` counts their decompressed bytes.
     pub fn read_point(
         &self,
         wanted: &Wanted,
@@ -56,7 +59,8 @@ impl Tenants {
     ) -> Result<(Choice, Snapshot), Error> {
         let group = wanted.groups[wanted.groups.len() - 1];
         let mut history = self.archive.history(&wanted.groups)?;
-        // The nodes write heartbeats to the bucket. Their claims state the revision at which a group's backup should end.
+        // The nodes write periodic reports (heartbeats) to the bucket. Each entry (claim) states the revision at which a group's backup
+        // should end.
         let claims = wanted.groups.iter();
         let claims = claims.filter_map(|group| self.heartbeats.claims.get(group));
         let highest = (history.iter().map(|object| object.name.revision))
@@ -102,7 +106,7 @@ impl Tenants {
         objects: &[Listed<impl Stamped>],
         time: Time,
     ) -> Option<String> {
-        // `copies` are the backups of the cluster's metadata records, and `stored` is the bucket's timestamp.
+        // The first upload is the earliest bucket timestamp (`stored`) of `objects` and of the cluster's metadata backups (`copies`).
         let records = self.copies.iter().map(|it| it.stored);
         let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
         dates::clock_warning(objects, time, first_upload)
@@ -111,6 +115,7 @@ impl Tenants {
     /// Returns a warning if the history may end before the requested point.
     fn completeness_warning(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
         let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
+        // The time up to which the backup has all changes, or `None` if the group's newest objects are missing.
         let complete = heartbeats.complete_until(group, history);
         let requested_time = match point {
             Point::Newest => heartbeats.last()?,
@@ -129,8 +134,8 @@ impl Tenants {
         })
     }
 
-    /// Plans and downloads the point. After a loss, it tries an earlier base, or an older point if the caller accepts one. Returns
-    /// each loss as a warning.
+    /// Plans and downloads the point. If an object is missing or unreadable (a loss), the search tries an earlier base, or an older
+    /// point if the caller accepts one. Returns the plan, the downloaded state, and a warning for each loss.
     fn search(
         &self,
         wanted: &Wanted,
@@ -144,7 +149,7 @@ impl Tenants {
                 .plan(group, &history, wanted.point)
                 .and_then(|plan| {
                     let end = (plan.timeline, plan.moment.revision);
-                    // A retry that ends elsewhere than the first plan no longer reaches the requested point.
+                    // A retry whose plan has another end than the first plan no longer reaches the requested point.
                     is_older |= *first_planned_end.get_or_insert(end) != end;
                     Ok((archive.fetch(&plan, progress)?, plan))
                 });
@@ -161,7 +166,7 @@ impl Tenants {
                 }
                 Err(error) => error,
             };
-            // A hole is a missing object. The search then blames the last object before the hole.
+            // Find the object that the error names. For a missing object (a hole), this is the last object before the hole.
             let is_cause_of_error = |object: &Listed| match &error {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),
@@ -190,7 +195,8 @@ impl Tenants {
         Err(losses.swap_remove(0))
     }
 
-    /// Whether a group's backup had begun by this time. Other errors of the plan are left for its restore to report.
+    /// Whether a group's backup had begun by this time. Planning errors other than `TooOld` are ignored here, because the restore
+    /// reports them.
     pub fn had_backup_at(&self, group: u32, time: Time) -> Result<bool, Error> {
         let history = self.archive.pieces(group)?;
         let plan = self.archive.plan(group, &history, Point::At(time));

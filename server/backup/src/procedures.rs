@@ -1,4 +1,4 @@
-//! The logic of the commands that use a bucket. The functions are asynchronous, and print nothing themselves.
+//! The logic of the `multiraft` commands that use a backup bucket. The functions are asynchronous, and print nothing themselves.
 
 pub mod cluster_restore;
 mod folders;

@@ -51,9 +51,10 @@ pub enum Extent {
     All,
 }
 
-/// The result of a verification.
+/// The result of a verification. The backup is intact if `errors` is empty.
 #[derive(Debug, Default)]
 pub struct Verdict {
+    /// The number of objects that were read.
     pub objects: usize,
     /// The end of the last chain.
     pub newest: Option<Moment>,
@@ -82,12 +83,12 @@ impl Archive {
         Ok(listings?.concat())
     }
 
-    /// Plans the restore of a point with [`plan::plan`], and reads the headers that this needs.
+    /// Plans the restore of a point with [`plan::plan`], and downloads the object headers that the planning needs.
     pub fn plan(&self, group: u32, history: &[Listed], point: Point) -> Result<Plan, Error> {
         plan::plan(group, history, point, &|object| self.header(object))
     }
 
-    /// Fetches and checks all objects of a plan. `progress` counts the bytes of their streams.
+    /// Fetches and checks all objects of a plan. `progress` counts their decompressed bytes.
     pub fn fetch(&self, plan: &Plan, progress: &AtomicU64) -> Result<Snapshot, Error> {
         let scratch = tempfile::tempfile().map_err(Error::Scratch)?;
         let mut join = Join::new(plan.moment.revision, Some(scratch));
@@ -100,8 +101,9 @@ impl Archive {
         })
     }
 
-    /// Feeds the plan's objects into `join`. Returns the restored revision with its time, and [`Snapshot::users_changed_by`]. That
-    /// time is the earliest one at which the group had both these keys and these users.
+    /// Feeds the plan's objects into `join`. Returns the restored `Moment`, and the value for [`Snapshot::users_changed_by`].
+    ///
+    /// The moment's time is the earliest time at which the group had both the restored keys and the restored etcd users.
     pub(crate) fn join(
         &self,
         plan: &Plan,
@@ -157,8 +159,9 @@ impl Archive {
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
-            // A listing is not atomic, so it can also miss one upload and show the next one. The errors are final if objects were
-            // only appended. After one repetition they are also final unless the oldest object has changed.
+            // The errors may come from the listing itself: it is not atomic, so it can miss one upload and show the next one. The
+            // errors are final if a new listing only has further objects at its end. From the second attempt on, they are also final
+            // if the oldest object is unchanged, which shows that retention has not deleted it.
             let new_listing = self.pieces(group)?;
             if new_listing.starts_with(&objects)
                 || (is_repeated && new_listing.first() == objects.first())
@@ -200,13 +203,13 @@ impl Archive {
                 let last = Moment::end_of(last);
                 verdict.errors.push(Error::Hole { group, last });
             }
-            // Slices without a base are an error, except before the oldest base that retention keeps (the anchor). There, an
-            // interrupted deletion may have left them.
+            // Slices without a base are an error, unless they precede the oldest base that retention keeps (the anchor). An
+            // interrupted deletion may have left such slices.
             let keep = heartbeats.keep();
             let anchor =
                 keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
             let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
-            // `parts` flags the slices that continue no base.
+            // `parts` sets `part.0` on slices that continue no base. A line that begins with such slices has lost its oldest base.
             for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
                 verdict.errors.push(Error::NoOldBase { group, lost });
@@ -224,7 +227,7 @@ impl Archive {
         verdict.errors.extend(joined.err());
     }
 
-    /// Verifies a run's chain, and authenticates the run's other objects.
+    /// Verifies a run's chain, and authenticates the run's other objects. Reports a hole if the run goes on beyond its chain.
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
         let (last, plan) = (chain_end(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);

@@ -30,7 +30,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub struct Keep(pub Duration);
 
 impl Keep {
-    /// Returns the interval between two deletions. It is also the minimum time between two bases of a group that changes little.
+    /// Returns the interval between two rounds of deletions. It is also the minimum time between two bases of a group that changes
+    /// little.
     pub fn period(self) -> Duration {
         (self.0 / 4).min(24 * HOUR)
     }
@@ -62,7 +63,8 @@ impl Keep {
 
     /// Returns the index of the anchor: the newest base that precedes all kept points.
     ///
-    /// `own` is the caller's timeline. Later timelines are ignored, so that a former leader deletes nothing in them.
+    /// `own` is the timeline that the calling leader writes. Later timelines are ignored, so that a former leader deletes nothing in
+    /// them.
     pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
         self.leading_expired(objects, now)
             .iter()
@@ -75,8 +77,8 @@ impl Keep {
 impl Archive {
     /// Returns the earlier of this machine's time and the bucket's.
     ///
-    /// The bucket's time is the newest upload time in any listing. An idle group uploads nothing, so the heartbeat objects, which
-    /// the nodes upload regularly, are listed if that time is old.
+    /// The bucket's time is the newest upload time in any listing. That time falls behind while the groups are idle. It is then
+    /// refreshed by listing the heartbeat objects, which the nodes upload regularly.
     fn now(&self, keep: Keep) -> Result<Time, Error> {
         if self.bucket.now() < Time::now().minus(keep.period().min(HOUR)) {
             self.list::<HeartbeatName>(HEARTBEATS, None)?;
@@ -120,6 +122,7 @@ impl Archive {
             self.last_records(&objects[..=last_expired])?,
             self.groups()?,
         );
+        // `newest` is the last readable copy in the current timeline of the records.
         let current = objects[objects.len() - 1].name.timeline();
         let first = objects.partition_point(|it| it.name.timeline() < current);
         let (_, newest) = self.last_records(&objects[first..])?;
@@ -132,18 +135,18 @@ impl Archive {
                 .collect()
         };
         // A group must be purged in the newest records too, because a rollback may have brought it back.
-        let mut erased = &purged(&records.groups) & &purged(&newest.groups);
+        let mut to_erase = &purged(&records.groups) & &purged(&newest.groups);
         let mut positions_to_keep = BTreeSet::new();
-        // A group that a rollback has dropped is described only by an old copy of the records. Keep that copy while the group has
-        // objects.
+        // A group that a rollback has dropped is described only by an old copy of the records. The group is erased if that copy shows
+        // it as purged, and is no newer than the anchor. Otherwise that copy is kept while the group has objects.
         for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
-                erased.insert(group.group_id);
+                to_erase.insert(group.group_id);
             } else if stored_groups.binary_search(&group.group_id).is_ok() {
                 positions_to_keep.insert(copy.position);
             }
         }
-        for group in stored_groups.into_iter().filter(|it| erased.contains(it)) {
+        for group in stored_groups.into_iter().filter(|it| to_erase.contains(it)) {
             self.erase(group)?;
         }
         // Each version of the records is uploaded `RECORDS_COPIES` times. All copies of the anchor are kept.

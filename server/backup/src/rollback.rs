@@ -28,6 +28,8 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
     let mut unmatched_groups: BTreeMap<_, _> =
         stored.groups.iter().map(|it| (it.group_id, it)).collect();
+    // Whether `new` can follow from the stored record of its group. A new group must count as changed since the stored position. A
+    // changed group must not undo a purge. An unchanged group must match its stored record.
     let is_valid_successor = |new: &GroupRecord| {
         let has_changed =
             current_position.0 > stored_position.0 || new.revision > stored_position.1;
@@ -47,12 +49,13 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether the `stored` records show that a later recovery of the directory has retired this node.
+/// Whether the `stored` records show that a later recovery of the directory has retired this node, which means declared it lost.
 ///
 /// Such a node must not begin a timeline, because its outdated records would hide those of the recovered cluster.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
     let [current_generation, stored_generation] =
         [current, stored].map(|it| it.cluster.unwrap_or_default().generation);
+    // A node's `wish` is its desired state.
     let mut nodes = stored.nodes.iter();
     current_generation < stored_generation
         && nodes.any(|it| it.node_id == node && it.wish() == Wish::Retired)
@@ -90,7 +93,7 @@ impl Archive {
         Ok(found)
     }
 
-    /// Returns the groups that only former timelines have. The last of the `copies` must be the `newest` records.
+    /// Returns the groups that only former timelines have. `newest` must be the content of the last element of `copies`.
     pub(crate) fn dropped_groups(
         &self,
         copies: &[Listed<RecordsName>],
@@ -107,9 +110,10 @@ impl Archive {
         Ok(dropped)
     }
 
-    /// Returns a group id from which on all ids are unused, so that a new group does not get the id of a dropped one.
+    /// Returns a group id above all ids that the backup shows as used, so that a new group does not get the id of a dropped group.
     ///
-    /// The records of all timelines count. So do the groups' folders, because a group's data can be uploaded before its record.
+    /// The records of all timelines are considered. The groups' folders are considered too, because a group's data can be uploaded
+    /// before its record.
     pub fn unused_id(
         &self,
         copies: &[Listed<RecordsName>],

@@ -33,11 +33,12 @@ pub struct Position {
     time: Time,
     /// The chain's last object.
     pub last: Option<Piece>,
-    /// The checksum of the group's settings (leases, users, roles and options) in the last object.
+    /// The checksum of the group's settings (leases, users and roles) in the last object.
     pub(crate) settings_sum: u64,
     /// Whether the digest (the checksum of the group's state) in the last object predates a compaction. One more slice then
     /// records the current digest, so that the next leader can verify the chain without reading all of it.
     pub(crate) needs_digest: bool,
+    /// The size of the chain's base. The next two fields have the number and the total size of the slices after it.
     base_bytes: u64,
     slices: u64,
     slice_bytes: u64,
@@ -71,8 +72,10 @@ impl Position {
 
     /// Whether the next upload should include a base.
     ///
-    /// A base is due when reading the slices costs as much as reading the base. A base is also due once in each retention time
-    /// `keep`, because old objects can be deleted only when a newer base replaces them.
+    /// A base is due in each of these cases:
+    /// - The slices have reached `MAX_SLICES`, or their total size exceeds both the base and `MIN_SLICE_BYTES`.
+    /// - Reading the slices costs as much as reading the base, and the first slice is older than `Keep::period`.
+    /// - The first slice is older than the retention time `keep`. Old objects can be deleted only when a newer base replaces them.
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
         let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
         let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
@@ -181,8 +184,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Undoes an upload that finished after the group's backup was purged, by erasing the group's folder again. Erases nothing if
-    /// the folder has an object that is older than the shipment.
+    /// Undoes an upload that finished after the backup of a permanently deleted group was erased, by erasing the group's folder again.
+    /// Erases nothing if the folder has an object that is older than the shipment, because the backup was then not erased.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
         // Positions are compared as well as times. If this node's clock is behind, all objects look newer by their times.

@@ -25,7 +25,7 @@ use crate::name::{Listed, RecordsName};
 use crate::rollback::{Dropped, timelines};
 use crate::time::Time;
 
-/// Whether a group is live and takes part in the backup.
+/// Whether a group is live (not deleted) and takes part in the backup.
 pub fn is_served(group: &GroupRecord) -> bool {
     is_live(group) && is_backed_up(group)
 }
@@ -132,7 +132,8 @@ impl Tenants {
         self.by_tenant.get(&tenant).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the other clusters in the bucket. A folder that this key file cannot read has another owner, and is skipped.
+    /// Returns the other clusters in the bucket. A cluster whose records cannot be read with this key file is assumed to have another
+    /// owner, and is skipped.
     pub fn others(&self) -> Result<Vec<Self>, Error> {
         let (own, mut found) = (&self.archive, Vec::new());
         for directory in own.bucket.directories()? {
@@ -147,7 +148,8 @@ impl Tenants {
 
     /// Whether this cluster was active after the last heartbeat of `other`, and may therefore have taken over its tenants.
     ///
-    /// While `other` is still running, only a cluster that began after that heartbeat counts. This excludes a test restore.
+    /// If `other` does not appear to have stopped, this cluster must have begun after that heartbeat. The stricter rule excludes a
+    /// cluster that was restored as a test while `other` kept running.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last = other.heartbeats.last().unwrap_or_default();
         let has_stopped = other.heartbeats.is_overdue(last, self.archive.bucket.now());
@@ -210,7 +212,7 @@ impl Tenants {
         self.by_tenant.values().flatten().chain(&self.undone)
     }
 
-    /// Returns the live groups with this name, or else the one that was deleted last.
+    /// Returns the live groups with this name. If there are none, returns the group of that name that was deleted last.
     pub fn named(&self, name: &str) -> Vec<&GroupRecord> {
         let (mut live, deleted): (Vec<_>, Vec<_>) = self
             .groups()
@@ -235,7 +237,8 @@ impl Tenants {
         known
     }
 
-    /// Returns the groups in the copy with index `at`, or in the nearest copy that is readable.
+    /// Returns the groups in the version of the records that the copy with index `at` holds. If no copy of that version is readable,
+    /// the nearest earlier readable copy is used.
     fn groups_in(&self, at: usize) -> Result<Vec<GroupRecord>, Error> {
         let next_copy = self.copies.get(at + 1);
         let next_is_same_version =
@@ -244,7 +247,8 @@ impl Tenants {
         Ok(self.archive.last_records(copies)?.1.groups)
     }
 
-    /// Returns the groups that were live at `time`, or in the newest copy without a time. Returns `None` if all copies are later.
+    /// Returns the groups that were live at `time`. If `time` is `None`, the newest copy of the records is used. Returns `None` if all
+    /// copies are later than `time`.
     ///
     /// An outage can delay the upload of the records. A tenant that first appears in the next copy is therefore included if its
     /// backup had begun by `time`.
@@ -257,6 +261,7 @@ impl Tenants {
         };
         let mut groups = self.groups_in(at)?;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
+        // `known` has the tenants in this copy, except for a tenant whose only group is still being created or imported.
         let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
         let known: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
         groups.retain(is_served);
@@ -272,7 +277,8 @@ impl Tenants {
         Ok(Some(groups))
     }
 
-    /// Returns the newest record that has the settings and certificate revocations of a group's tenant. A purge clears them.
+    /// Returns the newest record that has the settings and certificate revocations of a group's tenant. A purge clears those fields,
+    /// so the record of a purged tenant comes from an older copy.
     pub fn settings(&self, group: &GroupRecord) -> Result<Option<GroupRecord>, Error> {
         let known = self.of(tenant_of(group, self.archive.directory));
         let newest = known.last().unwrap_or(group);
@@ -290,7 +296,8 @@ impl Tenants {
         Ok(None)
     }
 
-    /// Returns the tenant's last record before its purge. A binary search works, because no purge is undone within one timeline.
+    /// Returns the tenant's last record before its purge. `indexes` selects the copies of one timeline, which is one history of the
+    /// directory between two rollbacks. A binary search works, because no purge is undone within one timeline.
     fn before_purge(
         &self,
         newest: &GroupRecord,

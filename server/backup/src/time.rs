@@ -49,6 +49,7 @@ impl FromStr for Time {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // `parse` appends `ending` to the text, and tries each accepted format.
         let parse = |ending: &str| {
             let text = format!("{}{ending}", text.trim()).replace(',', ".");
             DateTime::parse_from_rfc3339(&text)

@@ -1,4 +1,4 @@
-//! Parses the URL of a bucket, and builds the client for it.
+//! Parses the URL of a backup bucket, and builds the `object_store` client that `Bucket::open` uses.
 
 use std::collections::HashMap;
 use std::path::{Component, PathBuf};
@@ -19,9 +19,10 @@ const NO_CHECKSUM: &str = "none";
 /// The retry policy. Both variants keep the limit of `object_store`: ten retries within three minutes, also after a timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retries {
-    /// For a node: the backoffs add up to about three seconds. A node tries again in each backup interval anyway.
+    /// For a node: the backoffs add up to about three seconds. Short backoffs suffice, because the node repeats a failed upload in
+    /// the next backup interval.
     Node,
-    /// For a command: the backoffs add up to at least ten seconds, and usually to thirty.
+    /// For an operator's command: the backoffs add up to at least ten seconds, and usually to thirty.
     Command,
 }
 
@@ -91,7 +92,7 @@ impl Access {
     }
 }
 
-/// Reads the `AWS_*` variables. Uploads have a checksum by default, because a bucket with Object Lock refuses them otherwise.
+/// Reads the `AWS_*` variables. Checksums are on by default, because a bucket with Object Lock refuses uploads without a checksum.
 fn from_env() -> AmazonS3Builder {
     let variables = std::env::vars_os().filter_map(|(name, value)| {
         let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
@@ -131,7 +132,7 @@ fn invalid_setting(problem: String) -> Error {
 /// Validates the settings, and builds the S3 client.
 #[expect(deprecated, reason = "the node has no other cryptography library")]
 fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectStore>, Error> {
-    // An error only means that a provider is already installed.
+    // The call fails only if a TLS cryptography provider is already installed, which is harmless.
     drop(tokio_rustls::rustls::crypto::ring::default_provider().install_default());
     // `object_store` panics at its first request if one of these values is invalid in a header or a URL. That would crash the node.
     for setting in [
@@ -173,7 +174,8 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
                 "an endpoint without TLS needs AWS_ALLOW_HTTP=true".to_owned(),
             ));
         }
-        // The client would otherwise fail to start on a machine without CA certificates.
+        // Plain HTTP with an access key needs no CA certificates. The client skips loading them, because it would otherwise fail to
+        // start on a machine that has none.
         if value(Setting::AccessKeyId).is_some() {
             builder = builder.with_config(
                 Setting::Client(ClientConfigKey::NoSystemCertificates),

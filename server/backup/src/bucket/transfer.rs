@@ -1,4 +1,6 @@
-//! Streams objects to and from the bucket. Each request is small, because the client's timeout covers a whole request.
+//! Streams backup objects to and from the bucket, as multipart uploads and ranged downloads. `Archive` is the caller.
+//!
+//! Each request is small, because the client's timeout covers a whole request.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -18,7 +20,7 @@ const MIN_PART_BYTES: usize = 5 << 20;
 /// The part size is chosen so that an object of the expected size has at most this many parts. S3 accepts 10,000 parts, so the
 /// object may become twice as large as expected.
 const EXPECTED_PARTS: u64 = 5_000;
-/// The first range is small, because readers often need only the header.
+/// The first byte range of a download is small, because readers often need only the object's header.
 const FIRST_RANGE_BYTES: u64 = 256 << 10;
 const RANGE_BYTES: u64 = 4 << 20;
 
@@ -28,7 +30,9 @@ pub(crate) struct Upload<'a> {
     path: Path,
     part: Vec<u8>,
     part_bytes: usize,
+    /// The number of bytes written so far, in all parts.
     bytes: u64,
+    /// The unfinished multipart upload. It begins with the first part that is sent, so a small object needs only one PUT.
     multipart: Option<Box<dyn MultipartUpload>>,
 }
 
@@ -72,6 +76,7 @@ impl<'a> Upload<'a> {
                     .put(&self.path, std::mem::take(&mut self.part).into()),
             )?,
         };
+        // The upload is complete, so `drop` must not abort it.
         self.multipart = None;
         bucket
             .uploaded_bytes
@@ -111,8 +116,11 @@ impl Drop for Upload<'_> {
 pub(crate) struct Download {
     bucket: Arc<Bucket>,
     pub name: String,
+    /// The bytes of the object that no request has covered yet.
     unrequested: Range<u64>,
+    /// The request in flight.
     requested: Option<JoinHandle<object_store::Result<Bytes>>>,
+    /// The downloaded bytes that the reader has not taken yet.
     received: Bytes,
 }
 

@@ -28,7 +28,8 @@ use crate::time::Time;
 
 /// The command's name, for error messages.
 pub const WHAT: &str = "cluster restore";
-/// The maximum number of groups in progress. Most of them only wait for their voters.
+/// The maximum number of groups that are being restored at once. Most of them have transferred their data, and only wait for their
+/// voters to be added.
 const MAX_IN_PROGRESS: usize = 3 * MAX_CONCURRENT_GROUPS;
 /// The number of nodes at which the import of one tenant is tried.
 const ATTEMPTS: usize = 3;
@@ -63,14 +64,15 @@ pub struct Restore {
     target_directory_id: u64,
     /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
-    /// The tenants of the source cluster, and of the clusters that kept running after it had stopped. Any of them may have
-    /// purged a tenant.
+    /// The tenants of the source cluster, and of the clusters that kept running after the source had stopped. Any of these clusters
+    /// may have purged a tenant.
     later_clusters: Vec<Arc<Tenants>>,
     /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
 }
 
-/// Opens the backup, and finds the tenants to restore.
+/// Opens the backup, and finds the tenants to restore. Unless this is a dry run, it also makes the target cluster skip the source's
+/// group ids.
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
     let (target_directory_id, at) = (directory_id(&directory), request.at);
@@ -159,7 +161,7 @@ impl Restore {
             // The target cluster does not know the tenant.
             None => {}
         }
-        // A tenant that another cluster has purged is skipped if its backups there are gone too.
+        // A tenant is skipped if one of `later_clusters` has purged it, and no longer has its backups either.
         for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
             let other = Arc::clone(other);
             if !source.work(move |_| other.has_objects(tenant)).await? {
@@ -170,6 +172,7 @@ impl Restore {
             target: Target::Absent(self.record(group).await?),
             is_forced: false,
         };
+        // Each attempt uses the next node. A failure is only a warning, except in the last attempt, which follows the loop.
         for node_index in node_index..node_index + ATTEMPTS - 1 {
             let cause = match self.attempt(group, &takeover, node_index).await? {
                 Err(cause) => cause,
@@ -212,8 +215,8 @@ impl Restore {
         Ok(record)
     }
 
-    /// Tries to restore one tenant on the node that `node_index` selects. An outer error is final. After an inner error, another
-    /// node may succeed.
+    /// Tries to restore one tenant on the node that `node_index` selects. An error in the outer `Result` is final. After an error in
+    /// the inner `Result`, another node may succeed.
     async fn attempt(
         &self,
         group: &GroupRecord,
@@ -221,7 +224,7 @@ impl Restore {
         node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
-        // `None` requests no particular timeline, and `true` lets `fetch` fall back to an older point.
+        // `None` allows any timeline (branch of the group's history), and `true` lets `fetch` fall back to an older point.
         let point = (self.request.at.map_or(Point::Newest, Point::At), None);
         let lineage = source.tenants.lineage(group);
         let (choice, snapshot) = source.fetch(lineage, point, true).await?;
@@ -238,6 +241,7 @@ impl Restore {
         let running = async {
             let importer = &Importer::at(directory.client().via(node)).await?;
             let import_data = |id| async move {
+                // The transfer permit is released when this import ends, before the wait for the group's voters.
                 let _permit = permit;
                 importer.import(id, options, |to| send(snapshot, to)).await
             };

@@ -1,4 +1,6 @@
-//! Chooses one of the clusters that share a bucket. Each has a folder, named after the id of its directory (its metadata group).
+//! Chooses the cluster whose backup a command reads, if several clusters may share the bucket. `Source::open` is the caller.
+//!
+//! Each cluster has a folder, which is named after the id of the cluster's directory (its metadata group).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -57,7 +59,7 @@ fn describe(archive: Archive) -> Result<String, Error> {
     let live: Vec<_> = tenants.groups().filter(|it| is_served(it)).collect();
     let mut newest = Time::default();
     for group in live.iter().map(|group| group.group_id) {
-        // A claim is a node's report on one group's backup. Without one, the group's newest object ("piece") gives the time.
+        // A claim is a node's report on one group's backup. If the group has no claim, its newest object ("piece") gives the time.
         let written = match tenants.heartbeats.claims.get(&group) {
             Some(claim) => Some(Time(claim.written_millis)),
             None => tenants.archive.pieces(group)?.pop().map(|it| it.name.time),

@@ -11,8 +11,8 @@ use crate::tenants::{Tenants, tenant_of};
 
 /// Erases a tenant's objects, and returns their number.
 ///
-/// The tenant must be purged, because its leader would otherwise upload it again. A cluster that has stopped never records the
-/// purge. Its folder may be erased if a cluster that was restored from it shows the tenant as purged.
+/// The tenant must be purged, because its group's leader would otherwise upload the data again. A cluster that has stopped can never
+/// record the purge. The tenant's objects in such a cluster's folder may be erased if a later cluster shows the tenant as purged.
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let (lineage, source_id) = (source.lineage(group)?, source.directory());
     let tenant = tenant_of(&lineage[0], source_id);
@@ -25,6 +25,7 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
         &source.tenants.heartbeats,
         source.tenants.archive.bucket.now(),
     );
+    // A later cluster's purge counts only if the source has heartbeats, and does not merely look stopped because its clock is slow.
     let was_purged_after_restore = heartbeats.last().is_some()
         && !heartbeats.is_running_with_slow_clock(now)
         && others.iter().any(is_purged_in_later_cluster);
@@ -38,7 +39,8 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    // A rollback of the cluster's metadata may have removed newer groups of this tenant from its lineage. Erase those too.
+    // A rollback of the directory may have removed newer groups of this tenant from its lineage (`undone`). Those groups are erased
+    // too, unless the command names just one of them.
     let is_whole_lineage = lineage == source.tenants.of(tenant);
     let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage

@@ -1,4 +1,5 @@
-//! Keeps a cluster from reusing the group ids of the *source*, the other cluster whose backup it restores.
+//! Keeps a cluster from reusing the group ids of the *source*, the other cluster whose backup it restores. `cluster restore` and
+//! `group restore` call this module.
 //!
 //! A client certificate names its group by id, as in `g7`. Each cluster's directory (its metadata group) allocates ids from the
 //! same first value. Without this module: 1. a new group gets an id that another tenant had in the source; 2. that tenant's old
@@ -38,6 +39,7 @@ pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> R
         ..UpdateClusterRequest::default()
     };
     let changed = directory.update_cluster(request).await?;
+    // A leader of an earlier release ignores `least_group_id`, so the effect is checked.
     if changed.cluster.unwrap_or_default().next_group_id < least_group_id {
         return Err(source.refusal(
             "the directory's leader would give the old group ids to other tenants: upgrade the nodes".to_owned(),

@@ -4,7 +4,8 @@
 //! and assigns it to the tenant (a `Takeover`).
 //!
 //! The *directory* is the cluster's metadata group, and its id identifies the cluster. The *source* is the cluster that wrote the
-//! backup, which may be the same one. A tenant's *lineage* is the list of groups that it has had.
+//! backup, which may be the cluster that is being restored into. A *tenant* is one key-value store as its clients see it, and its
+//! *lineage* is the list of groups that it has had. A *clone* is a new tenant with the restored data.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -40,7 +41,7 @@ pub struct Request {
     pub group: GroupRef,
     /// The restore point, and optionally its timeline. A new timeline begins at each quorum recovery or rollback of the group.
     pub point: (Point, Option<u64>),
-    /// The name of the clone. Without one, the tenant's data is replaced.
+    /// The name of the clone. `None` replaces the tenant's data instead.
     pub clone: Option<String>,
     /// Whether to replace the tenant's data even if the bucket may lack its last writes.
     pub force: bool,
@@ -58,14 +59,15 @@ pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>
     Ok(directory.list(request).await?.groups)
 }
 
-/// Returns how far a restored tenant's first revision is above its last known one.
+/// Returns how far a restored tenant's first revision is above its last known revision.
 ///
-/// For a restore into another cluster, the gap grows with the age of the last upload. Otherwise: 1. two clusters restore from one
-/// source; 2. neither knows of the other's writes; 3. the tenant's clients see the same revisions twice.
+/// For a restore into another cluster, the gap grows with the age of the last upload. A fixed gap would allow this failure: 1. two
+/// clusters restore from one source; 2. neither knows of the other's writes; 3. the tenant's clients see the same revisions twice.
 pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choice) -> u64 {
     if source.directory() == directory_id(directory) {
         return REVISION_GAP;
     }
+    // The bucket's timestamp of the source's last periodic report (heartbeat) is a lower bound, in case the local clock is behind.
     let now = Time::now().max(source.tenants.heartbeats.stored);
     REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_PER_MILLISECOND
 }
@@ -80,6 +82,7 @@ async fn upload(
     let uploads = Uploads::new(directory, false);
     let line = || "waiting for the last writes to reach the bucket".to_owned();
     let running = with_progress(note, line, uploads.run(groups));
+    // `run` returns the outcome of the upload of the directory's own records.
     let records = tokio::time::timeout(UPLOAD_TIMEOUT, running).await;
     let highest = groups.iter().try_fold(0, |highest: i64, group| {
         uploads.outcome(group).map(|revision| highest.max(revision))
@@ -97,6 +100,7 @@ pub async fn restore(
     let mut directory = Directory::connect(WHAT, options).await?;
     let note = location.note;
     let (target_id, existing_groups) = (directory_id(&directory), all_groups(&directory).await?);
+    // Find the group that the request names in this cluster. A live group is preferred, and then the group that was deleted last.
     let named = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,
@@ -113,7 +117,8 @@ pub async fn restore(
     let source = Source::open(WHAT, location, Fallback::Prefer(target_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
-    // The name may belong to different tenants in the backup and in this cluster. A clone from another cluster is exempt.
+    // The restore is refused if the name belongs to different tenants in the backup and in this cluster. A clone from another cluster
+    // is exempt from this check.
     let is_foreign_clone = source.directory() != target_id && request.clone.is_some();
     if let Some(other) = named.filter(|group| {
         is_live(group) && tenant_of(group, target_id) != tenant && !is_foreign_clone
@@ -127,7 +132,8 @@ pub async fn restore(
     let live = existing_groups
         .iter()
         .find(|group| is_live(group) && tenant_of(group, target_id) == tenant);
-    // The first part of a tenant's identity is the id of the directory that created the tenant.
+    // `tenant.0` is the id of the directory that created the tenant. If this directory created the tenant but has no record of it, a
+    // rollback of the directory has dropped that record.
     let is_missing_from_directory = tenant.0 == target_id
         && existing_groups
             .iter()
@@ -152,7 +158,8 @@ pub async fn restore(
     }
     // A client certificate names its group by id, so an id that both clusters use can admit the wrong tenant.
     former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
-    // A clone keeps the backup's revision, unless an earlier group with its name has already used revisions.
+    // The new group's revisions start above those of its predecessors: the tenant's earlier groups, or for a clone the earlier groups
+    // with the clone's name. A clone without a predecessor keeps the backup's revision.
     let is_predecessor = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
         None => tenant_of(group, target_id) == tenant,
@@ -197,8 +204,8 @@ pub async fn restore(
     Ok((choice, Some(new)))
 }
 
-/// Refuses an unforced replacement if the bucket may lack the tenant's last writes, because no later restore could bring them
-/// back. `uploaded` is the revision that the leader has reported as uploaded, and `stored` is the highest one in the bucket.
+/// Refuses a replacement without `--force` if the bucket may lack the tenant's last writes, because no later restore could bring them
+/// back. `uploaded` is the revision that the leader has reported as uploaded, and `stored` is the highest revision in the bucket.
 fn check_uploaded(
     request: &Request,
     source: &Source,
@@ -241,6 +248,7 @@ async fn target(
         .work(move |tenants| tenants.settings(&group))
         .await?
         .unwrap_or_default();
+    // A clone inherits only the quota, the rate limit and the retention.
     let Policy {
         quota_bytes,
         rate,
@@ -276,7 +284,7 @@ pub(super) async fn restored_record(
     })
 }
 
-/// Streams a snapshot to the importing node, until it ends or the node has responded.
+/// Streams a snapshot to the importing node. The stream ends early, without an error, if the node has already responded.
 pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
     blocking(WHAT, move || {
         match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, ImportWriter(to))) {

@@ -1,7 +1,8 @@
 //! Opens the backup of one cluster for a command, and reads tenants from it. The blocking calls run on separate threads.
 //!
 //! The backup includes the cluster's *directory*, its metadata group. The directory's id identifies the cluster, and its *records*
-//! describe the groups. A *tenant* is the user of a group, and gets a new group each time that its data is replaced.
+//! describe the groups. A *tenant* is one key-value store as its clients see it. It gets a new group each time that its data is
+//! replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -89,6 +90,7 @@ impl Source {
     ) -> Result<(Choice, Snapshot), Error> {
         location.needs_records = matches!(group, GroupRef::Name(_));
         let source = Self::open("backup export", location, Fallback::TheOnlyOne).await?;
+        // A group without a record gets a placeholder record that has only its id.
         let mut unrecorded = [GroupRecord::default()];
         let lineage = match (source.lineage(group), group) {
             (Err(_), GroupRef::Id(id)) => {
@@ -141,7 +143,7 @@ impl Source {
         self.tenants.archive.directory
     }
 
-    /// Returns an error of this command with `message`.
+    /// Returns the error with which this command fails, with `message` as its text.
     pub fn refusal(&self, message: String) -> Error {
         Error::Refused {
             what: self.what,
@@ -153,7 +155,7 @@ impl Source {
         (self.note)(&format!("warning: {}", escape(text.as_bytes())));
     }
 
-    /// Warns of the groups in the bucket (`stored`) that the directory's records lack.
+    /// Warns of the groups in the bucket (`stored`) that the directory's records lack, or show as still being created or imported.
     pub(super) fn warn_of_unrecorded(&self, stored: &[u32]) {
         let mut unrecorded: BTreeSet<u32> = stored.iter().copied().collect();
         for group in self.tenants.groups() {
@@ -169,7 +171,8 @@ impl Source {
         }
     }
 
-    /// Warns of the groups in the bucket (`stored`) that a rollback of the directory has dropped, unless they are `wanted`.
+    /// Warns of the groups in the bucket (`stored`) whose records were lost when the directory's disks were rolled back to an earlier
+    /// state. The groups that will be restored anyway (`wanted`) get no warning.
     pub(super) fn warn_of_dropped(&self, stored: &[u32], wanted: &[GroupRecord]) {
         let dropped = self
             .tenants

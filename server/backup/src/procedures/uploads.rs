@@ -1,4 +1,4 @@
-//! `backup now`: asks each node to upload the groups that it leads.
+//! `backup now`: asks each node to upload the latest changes of the groups that it leads to the backup bucket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ use tonic::Code;
 pub const WHAT: &str = "backup now";
 const GROUPS_PER_CALL: usize = 64;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the command waits while none of the remaining groups finds a leader.
+/// How long the command keeps asking without any new outcome. The remaining groups may need this time to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The newest revision that the backup bucket has of a group, or the cause of a failure.
+/// The result of one group's upload: its newest revision in the bucket, or the cause of the failure.
 type Outcome = Result<i64, String>;
 
 /// The requested uploads of one command, and their outcomes.
@@ -92,7 +92,8 @@ impl<'a> Uploads<'a> {
         let client = self.directory.client().via(node).for_work();
         let (mut pending_count, mut last_progress_at) = (groups.len(), Instant::now());
         while pending_count > 0 && last_progress_at.elapsed() < ELECTION_TIMEOUT {
-            // A group may have moved to this node. So after a while without progress, the request includes all pending groups.
+            // The request first names only the groups whose record lists this node. After a while without progress, it names all
+            // pending groups, because a group may have moved to this node.
             let includes_all_groups = last_progress_at.elapsed() > ELECTION_TIMEOUT / 10;
             let hosted = self
                 .pending(groups)

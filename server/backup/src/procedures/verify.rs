@@ -39,8 +39,8 @@ pub struct Verification<'a> {
 }
 
 impl<'a> Verification<'a> {
-    /// Selects the groups to verify. A group in the request brings along the groups that it has replaced (its lineage), if they
-    /// would be verified without a selection too.
+    /// Selects the groups to verify. A requested group may have replaced earlier groups through a restore (its lineage). Such an
+    /// earlier group is included if a request for all groups would include it.
     pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
         let (began, mut wanted) = (Time::now(), Vec::new());
         let stored = source.work(|tenants| tenants.archive.groups()).await?;
@@ -67,7 +67,7 @@ impl<'a> Verification<'a> {
         })
     }
 
-    /// Adds an error to the verdict if the backup is stale: the time up to which it is complete is more than `max_age` ago.
+    /// Adds an error to the result (`verdict`) if the backup is stale: the time up to which it is complete is more than `max_age` ago.
     fn check_age(&self, verdict: &mut Verdict) {
         let oldest = self.request.max_age.map(|age| self.began.minus(age));
         let stale = verdict.complete.filter(|time| Some(*time) < oldest);
@@ -101,7 +101,7 @@ impl<'a> Verification<'a> {
         }
         self.check_age(&mut verdict);
         if request.max_age.is_some() {
-            // A local clock that is behind the nodes' clocks would make a stale backup look fresh.
+            // A local clock that is behind the bucket's clock would make a stale backup look fresh.
             let checked = source.tenants.heartbeats.check_clock(self.began);
             verdict.errors.extend(checked.err());
         }
