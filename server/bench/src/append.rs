@@ -1,4 +1,5 @@
-//! The append workload. Each writer thread appends to its groups round-robin, and waits until each append is durable.
+//! Runs the append workload of `bench log append` and `bench fsync`. Each writer thread appends to its groups round-robin, and waits
+//! until each append is durable.
 //!
 //! The concurrency therefore depends only on the number of threads.
 //!
@@ -21,7 +22,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// The writers start together, after this delay plus [`THREAD_DELAY`] for each thread that has to be spawned.
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
-/// With [`Compaction::Steady`], a group compacts its log after this many appends, and keeps the entries of as many appends.
+/// With [`Compaction::Steady`], a group compacts its log once per this many appends. It keeps the entries of that many recent appends.
 const COMPACTION_PERIOD_APPENDS: u64 = 64;
 
 /// The parameters of one run of the append workload.
@@ -29,8 +30,7 @@ const COMPACTION_PERIOD_APPENDS: u64 = 64;
 pub(super) struct Plan {
     pub(super) groups: u32,
     pub(super) writers: u32,
-    /// Whether the writers behave like a node's shards (the threads that run its groups), which leave the disk writes to the
-    /// log's own thread.
+    /// Whether the writers leave the disk writes to the log's own thread, as a node's shards (the threads that run its groups) do.
     pub(super) is_asynchronous: bool,
     /// The number of entries in one append.
     pub(super) batch: u64,
@@ -192,14 +192,14 @@ pub(super) fn run(
         }
         first_error.map_or(Ok(()), Err)?;
         (measurement.time, measurement.log_bytes, measurement.spent) = outcome?;
-        // Each round of a writer needs its own sync, so the number of rounds is a lower bound for the syncs. The counter can be
-        // below it, because the first round's sync may precede the window.
+        // Each round of a writer needs its own sync, so the number of rounds is a lower bound for the syncs. The sync counter can be
+        // below that bound, because the first round's sync may precede the window.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
         Ok(measurement)
     })
 }
 
-/// Runs one writer until the window ends. Returns the latencies of its appends, and the final state of its groups.
+/// Runs the writer with index `number` until the window ends. Returns the latencies of its appends, and the final state of its groups.
 fn append_until(
     writer: &mut impl Writer,
     plan: &Plan,

@@ -1,4 +1,5 @@
-//! The error type of this crate's public entry points, which is kept for compatibility. The benchmarks themselves do not use it.
+//! The error type that this crate's public entry points return. It is kept for compatibility. The benchmarks themselves return
+//! `internal::Error`, which `adapt` converts.
 
 use std::error::Error;
 use std::io;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why a benchmark has ended without a result. Its files are removed in every case, unless `--keep` is given.
+/// Why a benchmark has ended without a result. The benchmark's files are removed after any of these errors, unless `--keep` is given.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum BenchError {
@@ -11,7 +11,7 @@ pub enum BenchError {
     NoDirectory { dir: PathBuf },
     #[error("{} is not a directory", dir.display())]
     NotADirectory { dir: PathBuf },
-    /// The disk has too little free space. Free some, or measure another disk.
+    /// The disk has too little free space. The user must free space, or measure another disk.
     #[error("no space in {}: {free_mib} MiB are free, the benchmark needs {needed_mib} MiB", dir.display())]
     NoSpace {
         dir: PathBuf,

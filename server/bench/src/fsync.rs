@@ -1,6 +1,6 @@
-//! Runs `multiraft bench fsync`, which compares the shared log with a separate file for each group.
+//! Runs `multiraft bench fsync`, which compares one write-ahead log for all groups (the shared log) with a separate file for each group.
 //!
-//! Both sides run the append workload, with one writer thread for each group.
+//! Both sides of the comparison run the append workload, with one writer thread for each group.
 
 mod files;
 mod other_load;
@@ -120,7 +120,8 @@ fn report(args: &FsyncArgs, stop: &Stop) -> Result<(), Error> {
     printed
 }
 
-/// Returns the median time of a single sync, in milliseconds, for the summary. It comes from a run with one group.
+/// Returns the median time of a single sync, in milliseconds, for the summary. The time comes from the row for one group. If `rows`
+/// has no such row, that case is measured now.
 fn sync_ms(rows: &[Row], args: &FsyncArgs, stop: &Stop) -> Result<f64, BenchError> {
     let median_ms = |row: &Row| row.unbatched.latency_us.p50.0 / 1e3;
     match rows.iter().find(|row| row.groups == 1) {

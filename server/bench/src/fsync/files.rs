@@ -1,4 +1,4 @@
-//! The baseline without batching: each group has a file, and syncs it after each append.
+//! The baseline of `bench fsync`, without batching: each group has a file, and syncs it after each append.
 //!
 //! The baseline gets the most favourable conditions. The groups sync in parallel, and each append overwrites the previous one,
 //! so that no sync has to record a new file size.

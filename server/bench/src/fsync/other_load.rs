@@ -1,7 +1,7 @@
 //! Detects CPU and disk load from other processes, which would distort the fsync benchmark.
 //!
-//! The disk is sampled before the run. During the run, the benchmark causes writes to the file system's journal, and those would
-//! look like load from another process.
+//! The disk is sampled only before the run. During the run, the benchmark causes writes to the file system's journal, and those writes
+//! would look like load from another process.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -62,6 +62,7 @@ pub(super) fn on_disk(dir: &Path, stop: &Stop) -> Result<Option<String>, BenchEr
     ))
 }
 
+/// Describes the disk load that `counters` show over `time`. Returns `None` if the load is within the limits for an idle machine.
 fn disk_load(counters: &Counters, time: Duration) -> Option<String> {
     let rate = |count| count_f64(count) / time.as_secs_f64();
     let (mib, flushes) = (

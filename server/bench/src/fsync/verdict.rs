@@ -1,4 +1,5 @@
-//! Writes the closing sentence of `bench fsync`, which names the number of groups at which the shared log becomes faster.
+//! Writes the closing sentence of `bench fsync`. It names the number of groups at which one shared log becomes faster than a file for
+//! each group.
 
 use super::Row;
 use crate::groups::readable;
@@ -23,7 +24,8 @@ pub(super) fn sentence(rows: &[Row], sync_ms: f64) -> String {
     )
 }
 
-/// Returns the smallest number of groups that shows a gain, provided that all larger numbers do too. Also returns that gain.
+/// Returns the smallest number of groups that shows a gain, provided that all larger numbers do too. The result and the elements of
+/// `gains` are `(number of groups, speedup)`.
 ///
 /// A single group never counts, because it shares its syncs with no other group.
 fn break_even(gains: &[(u32, f64)]) -> Option<(u32, f64)> {

@@ -57,7 +57,8 @@ impl State for EntryCounter {
 
 /// The latest known leader of each group.
 pub(super) struct Leaders {
-    /// By group id: the term in the high bits, and the leader's id in the low `NODE_BITS`. The maximum is thus the latest leader.
+    /// One value for each group id, with the term in the high bits and the leader's id in the low `NODE_BITS`. A later leader
+    /// therefore has a greater value. Zero means that no leader is known yet.
     term_and_node: Vec<AtomicU64>,
     /// Wakes the clients that wait for a leader, by group id.
     elected: Vec<Notify>,
@@ -139,7 +140,7 @@ impl Cluster {
         };
         let mut nodes = Vec::new();
         for (position, id) in (1..).take(NODES).enumerate() {
-            // An interruption waits for this lock, so that it does not delete a data directory while a node is opening it.
+            // The cleanup after a signal or a timeout waits for this lock, so that no data directory is deleted while a node opens it.
             let _opening = plan.opening.lock().await;
             let port_file = node_dir(dir, position).join("port"); // a restarted node must listen on the same port
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
@@ -226,7 +227,7 @@ impl Cluster {
         led
     }
 
-    /// Returns the hosts of the running nodes, so that callers can use them without taking the lock.
+    /// Returns the hosts of the running nodes, so that callers need not lock `nodes`. A host is the engine that runs a node's groups.
     pub fn hosts(&self) -> Vec<Arc<BenchHost>> {
         let nodes = self.nodes.read();
         let running = nodes.iter().flatten();

@@ -34,6 +34,7 @@ impl Floor {
     }
 }
 
+/// Runs `operation` `SAMPLES` times, with the number of the sample as its argument. Returns the median time in microseconds.
 fn median(mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Figure> {
     let mut times = Vec::new();
     for sample in 0..SAMPLES {
@@ -45,7 +46,8 @@ fn median(mut operation: impl FnMut(u64) -> io::Result<()>) -> io::Result<Figure
     Ok(Figure(times[times.len() / 2].as_secs_f64() * 1e6))
 }
 
-/// Returns the median time of a sync. Like the log, it overwrites existing pages, so that a sync writes no metadata.
+/// Returns the median time of a write and its sync. The writes overwrite existing pages, as those of the node's log do, so that a sync
+/// writes no metadata.
 fn sync(dir: &Path) -> io::Result<Figure> {
     let file = File::create_new(dir.join("floor"))?;
     let write = |page| file.write_all_at(&PAGE, page * PAGE.len() as u64);

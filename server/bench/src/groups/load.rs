@@ -1,4 +1,5 @@
-//! Generates closed-loop load. Each client is a task that keeps a fixed number of operations in flight at its group's leader.
+//! Generates closed-loop load for the benchmarks of groups. Each client is a task that keeps a fixed number of operations (its
+//! *window*) in flight at its group's leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -66,9 +67,11 @@ struct Shared {
     kind: Kind,
     phase: AtomicU8,
     cluster: Arc<Cluster>,
+    /// The engines of the three nodes, by node index.
     hosts: Vec<Arc<BenchHost>>,
     payload: Bytes,
     buckets: Vec<Mutex<ResultBucket>>,
+    /// The number of completed operations, including the warm-up.
     done: AtomicU64,
     /// Whether a proposal has failed because a disk is full.
     is_disk_full: AtomicBool,
@@ -249,7 +252,8 @@ impl Client {
         }
     }
 
-    /// Waits for the oldest operation, and also collects the completed ones after it. A group completes operations in order.
+    /// Waits for the oldest operation, and also collects the completed operations after it. The search stops at the first pending
+    /// operation, because a group completes operations in order.
     fn poll_collect(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut is_first = true;
         while let Some(oldest) = self.in_flight.front_mut() {

@@ -69,7 +69,8 @@ pub(super) struct Plan {
     opening: Arc<Mutex<()>>,
 }
 
-/// Runs one workload. Returns its JSON report, and a one-line summary.
+/// Runs one workload. Returns its JSON report, and a one-line summary. If `interruption` completes first (after a signal or the time
+/// limit), the run ends with that error.
 pub(super) async fn run(
     workload: GroupsWorkload,
     args: &GroupsBenchArgs,
@@ -124,7 +125,7 @@ pub(super) async fn run(
             GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
         }
     };
-    // An interruption waits until no node is opening its data directory. That work runs in a thread that cannot be cancelled, and
+    // An interruption waits until no node is opening its data directory. The opening runs in a thread that cannot be cancelled, and
     // would create the directory again after the cleanup has removed it.
     let interrupted = async { (interruption.await, plan.opening.lock().await) };
     let mut summary = tokio::select! {
@@ -160,6 +161,7 @@ fn put_mebibytes(fields: &mut Fields, name: &str, kib: u64) {
     put(fields, name, &Figure(count_f64(kib) / 1024.0));
 }
 
+/// Adds the durations of the startup phases, and the memory in use before any group existed, to the report.
 fn record_setup(fields: &mut Fields, setup: &Setup) {
     put_mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
     put_seconds(
@@ -338,6 +340,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     put(fields, "host_close_ms", &Figure(closed * 1e3));
     put(fields, "new_leader_ms", &Quantiles::of(elections));
     let tracks = &measurement.tracks;
+    // An affected group is one that the killed node led. `outages` has the time until each such group committed again.
     let outages: Vec<Duration> = affected_groups
         .iter()
         .filter_map(|&group| tracks.first(group))
@@ -434,7 +437,7 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     ))
 }
 
-/// Returns the data directory of the node at this position.
+/// Returns the data directory of the node with this index, from 0 to 2.
 fn node_dir(work: &Path, position: usize) -> std::path::PathBuf {
     work.join((position + 1).to_string())
 }
