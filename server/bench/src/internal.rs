@@ -15,7 +15,7 @@ use crate::{BenchError, Issuer, OutputFormat, fsync, kv, tenants};
 pub type Running = Pin<Box<dyn Future<Output = Result<(), Error>> + Send>>;
 
 // `Connection` has the program's flags for endpoints and credentials.
-// This is no doc comment, because clap would print one as the help text of `bench`.
+// This is not a doc comment, because clap would print a doc comment as the help text of `bench`.
 #[derive(Debug, Subcommand)]
 pub enum Command<Connection: Args> {
     /// Measure how many appends share an fsync as the number of groups grows.
@@ -55,7 +55,8 @@ pub enum Command<Connection: Args> {
 }
 
 impl<Connection: Args> Command<Connection> {
-    /// Starts the benchmark. `client_options` converts the connection flags to the client's options and whether the output is JSON.
+    /// Starts the benchmark. `client_options` converts the connection flags to a pair: the client's options, and `true` if the output
+    /// is JSON.
     pub fn run(self, client_options: fn(&Connection) -> (Options, bool)) -> Running {
         match self {
             Self::Fsync(args) => fsync::start(args),
@@ -71,8 +72,8 @@ impl<Connection: Args> Command<Connection> {
     }
 }
 
-/// Starts a benchmark of the log or the engine, which runs in this process and needs no server. `issuer` creates the nodes'
-/// certificates for `--tls`.
+/// Starts a benchmark of the write-ahead log or of the Raft engine. Such a benchmark runs in this process and needs no server.
+/// `issuer` creates the nodes' certificates for `--tls`.
 #[inline(never)]
 pub fn run_local(args: BenchArgs, issuer: Issuer) -> Running {
     Box::pin(crate::run_until_stopped(args, issuer))
@@ -95,6 +96,7 @@ impl Error {
         ClientError::Usage { message }.into()
     }
 
+    /// Returns an error that is printed as `what: message`, where `what` is the command's name.
     pub(crate) fn refused(what: &'static str, message: impl Into<String>) -> Self {
         let message = message.into();
         ClientError::Refused { what, message }.into()

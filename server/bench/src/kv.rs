@@ -76,13 +76,15 @@ struct Row {
     count: u64,
     per_s: Figure,
     latency_us: Latency,
+    /// The resource usage of the server processes, if `--pids` was given.
     servers: Option<Servers>,
 }
 
+/// Returns the future that runs the whole benchmark: it connects, measures, prints the results, and deletes its keys.
 #[inline(never)]
 pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
-        // This read fails early if a process id is wrong.
+        // Reading the servers' resource usage now detects a wrong process id before the run.
         Usage::of(&args.pids)?;
         let mut clients = Vec::new();
         for endpoint in &options.endpoints {
@@ -112,6 +114,7 @@ pub(crate) fn start(args: KvBenchArgs, options: Options, format: OutputFormat) -
 /// The state that all workers share.
 struct Load {
     args: KvBenchArgs,
+    /// One connection for each endpoint.
     clients: Vec<Client>,
     /// The random prefix of this run's keys.
     prefix: String,
@@ -163,6 +166,7 @@ impl Load {
         Ok(())
     }
 
+    /// Runs the warm-up and then the measurement for one kind of call, with `inflight` workers.
     async fn measure(self: &Arc<Self>, call: Call, inflight: u32) -> Result<Row, Error> {
         let args = &self.args;
         let latency = Arc::new(Mutex::new(new_histogram()));
@@ -188,7 +192,7 @@ impl Load {
         })
     }
 
-    /// Runs one worker until `end`. It rotates through the endpoints, so that its results do not depend on which node leads.
+    /// Runs one worker until `end`. The worker rotates through the endpoints, so that its results do not depend on which node leads.
     async fn run_worker(
         self: Arc<Self>,
         worker: u32,
@@ -229,6 +233,7 @@ impl Load {
             value: value.into(),
             ..PutRequest::default()
         });
+        // `answer` waits for the response, at most until the client's timeout.
         client.answer(WHAT, client.kv().put(put)).await?;
         Ok(())
     }
@@ -261,6 +266,7 @@ impl Load {
         format!("{}/{number:06}", self.prefix).into()
     }
 
+    /// Wraps a message in a request, which is addressed to the Raft group in `--group` if that flag was given.
     fn request<T>(&self, message: T) -> Request<T> {
         match &self.args.group {
             Some(group) => self.clients[0].group_request(group, message),

@@ -1,7 +1,8 @@
 //! The benchmarks of `multiraft bench`.
 //!
-//! `kv` and `tenants` put load on any etcd endpoint. `groups/` measures the engine with three nodes in this process. The
-//! remaining benchmarks measure the log alone, and compare it with plain files on the same disk.
+//! `kv` and `tenants` put load on any etcd endpoint. `groups/` measures the Raft engine with three nodes in this process. The
+//! remaining benchmarks measure only "the log", the write-ahead log that all Raft groups of a node share. They compare the log with
+//! plain files on the same disk.
 //!
 //! **This crate is internal to the `multiraft` program.** Its existing public items keep working, but no new ones are added.
 //!
@@ -13,6 +14,8 @@
 //! compact
 //! --sweep           append for many combinations ─▶ a table and charts (sweep.rs, plot.rs), or an HTML page (page.rs)
 //! ```
+//! A shard is a node's thread that runs many groups. A sweep repeats a workload for many combinations of its parameters.
+//!
 //! The workloads, flags and output fields match the benchmarks of other log stores, so that one script can run them all.
 //!
 //! Invariant: a benchmark works in its own new directory (`work_dir.rs`). It removes that directory even after a signal or a
@@ -103,6 +106,7 @@ pub fn run(
     ))
 }
 
+/// Runs the chosen benchmark of the log or of Raft groups. SIGINT or SIGTERM stops the benchmark early.
 async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error> {
     let mut signals = Signals::listen()?;
     let args = match args.command {
@@ -115,7 +119,7 @@ async fn run_until_stopped(args: BenchArgs, issuer: Issuer) -> Result<(), Error>
         .await
 }
 
-/// Runs a benchmark of groups. A single run happens in this process, and a sweep starts a child process for each run.
+/// Runs a benchmark of Raft groups. A single run happens in this process, and a sweep starts a child process for each run.
 async fn run_groups(
     command: GroupsCommand,
     issuer: Issuer,
@@ -144,6 +148,7 @@ async fn run_groups(
     }
     if is_single_run {
         let limit = args.limit.unwrap_or(Duration::MAX);
+        // This future ends the run early, after a signal or when the time in `--limit` has passed.
         let interruption = async {
             let signal = tokio::time::timeout(limit, signals.next()).await;
             signal.map_or(BenchError::Limit, |()| BenchError::Stopped)
@@ -284,7 +289,7 @@ fn print_line(text: &str) -> Result<(), Error> {
     writeln!(std::io::stdout(), "{text}").map_err(Error::Output)
 }
 
-/// Fails if the data that was read back differs from the data that was written.
+/// Fails unless `is_intact`, which says whether the data that was read back equals the data that was written.
 fn check_intact(is_intact: bool) -> Result<(), Error> {
     if is_intact {
         return Ok(());
@@ -370,7 +375,7 @@ fn append_to_log(
     } else {
         append::run(&store, plan, stop, bar, work.path())?
     };
-    // Check that the log has the expected first and last index for each group.
+    // `wrong` counts the groups for which the log does not have the expected first and last index.
     let wrong = measurement.bounds.iter();
     let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
     let wrong = wrong.count() as u64;
@@ -383,6 +388,7 @@ fn append_to_log(
     }
     let report = AppendReport::new(plan, payload, &measurement, work.path());
     store.close();
+    // The store's counter misses the syncs that created the log.
     Ok((report, store.syncs() + NEW_LOG_SYNCS))
 }
 

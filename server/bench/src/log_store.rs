@@ -1,4 +1,7 @@
-//! Adapts the shared log to the workloads. Each thread encodes its own entries, appends them, and waits until they are durable.
+//! Lets the workloads of `multiraft bench log` run on `LogDb`, the write-ahead log that all Raft groups of a node share.
+//!
+//! Each writer thread encodes its own entries, appends them, and waits until they are durable. A "round" is the set of appends that a
+//! thread submits together.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -56,7 +59,8 @@ impl LogStore {
         })
     }
 
-    /// Whether the log's files are larger than the log promises: a multiple of its live bytes, plus a few segments.
+    /// Whether the log's files exceed its size limit. The limit is a multiple of the live (not compacted) bytes, plus a few segment
+    /// files.
     pub(super) fn is_too_large(&self) -> bool {
         let space = self.log.space();
         let allowance = multiraft_logdb::SPACE_SEGMENTS * self.options.segment_bytes;
@@ -77,6 +81,7 @@ impl LogStore {
     /// Whether `first` and `last` are currently the first and last index of the group.
     pub(super) fn has_bounds(&self, group: u32, first: u64, last: u64) -> bool {
         let read = |first, last| self.log.read(GroupId(group), Index(first), Index(last), 1);
+        // The range must be readable, the entry before it must be compacted, and the entry after it must not exist.
         read(first, last).is_ok()
             && matches!(
                 read(first - 1, last),
@@ -85,8 +90,8 @@ impl LogStore {
             && matches!(read(last + 1, last + 1), Err(LogError::NotFound { .. }))
     }
 
-    /// Reads the entries from `first` to `last`, about `max_bytes` at a time. Returns the number that differ from what was
-    /// written.
+    /// Reads the entries from `first` to `last`, about `max_bytes` at a time. Returns the number of entries that differ from
+    /// what was written.
     pub(super) fn read_checked(
         &self,
         group: u32,
@@ -127,6 +132,7 @@ impl LogStore {
             } else {
                 ticket += 1;
                 self.log.append(WriteBatch {
+                    // The id of the submitting thread. The load has only one.
                     shard: 0,
                     ticket,
                     writes,
@@ -135,10 +141,11 @@ impl LogStore {
             on_entries(count);
             self.stop.check()?;
         }
+        // This empty write waits until all earlier batches are durable.
         Ok(self.log.append_durable(&[])?)
     }
 
-    /// Compacts each group's log up to the given index. The compaction is durable when the call returns.
+    /// Compacts the log for each `(group, index)` pair, up to that index. The compaction is durable when the call returns.
     pub(super) fn compact(&self, compact_to: &[(u32, u64)]) -> Result<(), BenchError> {
         let writes = compact_to.iter().map(|(group, index)| GroupWrite {
             compact_to: Some(Index(*index)),
@@ -153,7 +160,7 @@ impl LogStore {
         self.log.close();
     }
 
-    /// Converts a round (the appends that one thread submits together) into writes for the log.
+    /// Converts a round into writes for the log.
     pub(super) fn encode(&self, round: &[Append]) -> Vec<GroupWrite> {
         let writes = round.iter().map(|append| {
             let entries = (append.first..=append.last()).map(|index| {
@@ -190,7 +197,7 @@ impl Store for LogStore {
     }
 
     fn check(&self) -> Result<(), BenchError> {
-        // The log is short of disk space. The check below returns the error with the exact amounts.
+        // `has_room` is false if the log's disk is full. `check_free_space` then returns an error with the free and the needed space.
         if !self.log.has_room() {
             let needed = self.options.min_free_bytes + self.options.segment_bytes;
             check_free_space(&self.options.dir, needed)?;

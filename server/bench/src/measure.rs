@@ -1,4 +1,4 @@
-//! Reads the resource counters of this process and its disk, and defines the number types of the reports.
+//! Reads the resource counters of this process and its disk for the benchmarks, and defines the number types of their reports.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,14 +19,16 @@ pub(super) struct Counters {
     pub(super) cpu_s: f64,
     /// The value of `write_bytes` in `/proc/self/io`, or zero if it cannot be read.
     pub(super) write_bytes: u64,
-    /// The bytes written to the whole block device. Like `device_flushes`, it includes all processes and the file system's journal.
+    /// The bytes written to the whole block device, including those of other processes and of the file system's journal.
     pub(super) device_bytes: u64,
+    /// The cache flushes of the whole block device, including those of other processes and of the file system's journal.
     pub(super) device_flushes: u64,
-    /// The number of syncs of the measured store.
+    /// The number of syncs of the log or file that is being measured.
     pub(super) syncs: u64,
 }
 
 impl Counters {
+    /// Reads the counters. `dir` selects the block device, and the caller supplies the current number of `syncs`.
     pub(super) fn now(dir: &Path, syncs: u64) -> Self {
         let (device_bytes, device_flushes) = device_counters(dir);
         Self {
@@ -66,6 +68,7 @@ pub(super) fn proc_number(path: &str, name: &str) -> u64 {
     number_after(&std::fs::read_to_string(path).unwrap_or_default(), name)
 }
 
+/// Returns the number that follows `name` on the first line that starts with `name`, or zero if there is none.
 pub(super) fn number_after(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
@@ -127,6 +130,7 @@ pub(super) fn sync_file_system(dir: &Path) -> Result<(), BenchError> {
     synced.map_err(BenchError::file("syncing the file system of", dir))
 }
 
+/// Calls `visit` for each file below `dir`, recursively. A directory that cannot be read is skipped.
 pub(super) fn for_each_file(dir: &Path, visit: &mut dyn FnMut(&Path)) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.file_type() {

@@ -1,6 +1,7 @@
 //! Renders benchmark results as SVG charts, and as a self-contained HTML page with charts, a table and the raw data.
 //!
-//! A sweep runs the append workload for many combinations ("cells") of groups and writer threads.
+//! The benchmarks call this module for `--html` and `--plot`. `page` renders a `Sweep`: the results of the log's append workload for
+//! many combinations ("cells") of Raft groups and writer threads.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
@@ -69,6 +70,7 @@ fn document(title: &str, body: &[String], data: &impl Serialize) -> Result<Strin
 pub(super) fn page(sweep: &Sweep) -> Result<String, BenchError> {
     let mut body = vec![format!("<p>{}</p>", description(sweep))];
     let mut rates = curves(sweep, |cell| cell.appends_per_s.0);
+    // `raw` is the baseline: the appends per second of a plain file, by the number of writers.
     if !sweep.raw.is_empty() {
         let raw = sweep.raw.iter();
         rates.push(Curve {
@@ -107,6 +109,7 @@ pub(super) fn page(sweep: &Sweep) -> Result<String, BenchError> {
     document("multiraft bench log append", &body, &sweep.cells)
 }
 
+/// Returns the paragraph that describes the workload at the top of the page.
 fn description(sweep: &Sweep) -> String {
     sweep.cells.first().map_or_else(String::new, |cell| {
         format!(
@@ -117,7 +120,7 @@ fn description(sweep: &Sweep) -> String {
     })
 }
 
-/// Returns one curve for each number of groups, over the number of writers.
+/// Returns one curve for each number of groups. A point's x-value is the number of writers, and its y-value is `metric`.
 fn curves(sweep: &Sweep, metric: impl Fn(&AppendReport) -> f64) -> Vec<Curve> {
     let curve = |groups| {
         let row = sweep.row(groups);

@@ -1,4 +1,6 @@
-//! Generates incompressible payloads. They are deterministic, so a reader can verify them, and need no allocation.
+//! Generates incompressible payloads for the benchmarks' log entries, without allocating memory for each payload.
+//!
+//! The payloads are deterministic, so a benchmark can verify the entries that it reads back.
 
 use std::sync::LazyLock;
 
@@ -18,8 +20,8 @@ pub(super) fn payload(group: u32, index: u64, bytes: u32) -> Bytes {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
         .wrapping_add(index.wrapping_mul(0xc2b2_ae3d_27d4_eb4f));
     hash ^= hash >> 29;
-    let offsets = (POOL_BYTES - bytes) as u64;
-    let start = usize::try_from(hash % offsets).expect("within the pool");
+    let offset_count = (POOL_BYTES - bytes) as u64;
+    let start = usize::try_from(hash % offset_count).expect("within the pool");
     Bytes::from_static(&POOL[start..start + bytes])
 }
 

@@ -1,6 +1,7 @@
-//! Renders a sweep of the append workload for the terminal, as a table and two charts.
+//! Renders the results of `multiraft bench log append --sweep` for the terminal, as a table and two charts.
 //!
-//! A sweep runs the workload for many combinations ("cells") of groups and writer threads.
+//! A sweep runs the append workload for many combinations ("cells") of Raft groups and writer threads. A "figure" is a measured
+//! number. Other benchmarks reuse `figure_table` and `over_powers_of_two`.
 
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
@@ -27,7 +28,7 @@ pub(super) fn text(sweep: &Sweep) -> String {
     )
 }
 
-/// Returns a legend that lists the curves from top to bottom. It is empty if there is only one curve.
+/// Returns a legend that lists the curves by their last value, highest first. The legend is empty if there is only one curve.
 fn legend(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     let groups = sweep.groups().into_iter();
     let last_values = groups.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
@@ -90,7 +91,7 @@ fn table(sweep: &Sweep) -> Table {
     table
 }
 
-/// Draws one curve for each number of groups, over the number of writers.
+/// Draws one curve for each number of groups. A point's x-value is the number of writers, and its y-value is `figure`.
 fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     let curve = |groups| {
         let row = sweep.row(groups);
@@ -100,7 +101,7 @@ fn chart(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
     over_powers_of_two(&sweep.groups().into_iter().map(curve).collect::<Vec<_>>())
 }
 
-/// Draws curves over a logarithmic x-axis.
+/// Draws curves of `(x, y)` points as a text chart. The x-axis is logarithmic, with base 2.
 pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
     let dots = |curve: &Vec<(f64, f64)>| {
         curve

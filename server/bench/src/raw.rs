@@ -1,4 +1,5 @@
-//! The upper bound for the log's throughput: the same appends, written to one plain ("raw") file.
+//! The baseline of `multiraft bench log`: writes the same appends to one plain ("raw") file instead of the write-ahead log. The
+//! file's throughput is the upper bound for the log's.
 //!
 //! One flusher thread writes all pending appends with one `pwrite` and one `fdatasync`. The file has no index, no recovery and
 //! no space reclamation. It is first filled with zeros and synced, and then overwritten as a ring, so that a sync writes no
@@ -30,7 +31,7 @@ const SCAN_BYTES: usize = 1 << 20;
 #[derive(Default)]
 struct Pending {
     buffer: Vec<u8>,
-    /// The number of buffers that the flusher has taken. Each buffer is one batch, and the current one gets the next number.
+    /// The number of batches that the flusher has taken. The records in `buffer` will form batch `batch_number + 1`.
     batch_number: u64,
 }
 
@@ -46,6 +47,7 @@ struct Shared {
     /// The futex word on which the flusher sleeps. It is 1 when the buffer may have records.
     has_work: AtomicU32,
     syncs: SyncCounter,
+    /// The error that has ended the flusher, if any.
     failure: Mutex<Option<BenchError>>,
     /// Tells the flusher to exit.
     flusher_exit: Stop,
@@ -122,6 +124,7 @@ impl Drop for Raw {
 }
 
 impl Shared {
+    /// Runs the flusher thread, which writes and syncs one batch of pending records at a time.
     fn flush_until_exit(&self) -> Result<(), BenchError> {
         let (mut buffer, mut position) = (Vec::new(), 0);
         loop {
@@ -161,6 +164,7 @@ impl Shared {
         }
     }
 
+    /// Returns the futex word on which the writers of this batch wait.
     fn batch_done(&self, batch_number: u64) -> &AtomicU32 {
         &self.batch_done[usize::from(!batch_number.is_multiple_of(2))]
     }
@@ -249,7 +253,7 @@ pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Appends all rounds to a new file, and syncs it once at the end. [`scan`] reads such a file.
+/// Writes all `rounds` (lists of appends) to a new file, and syncs the file once at the end. [`scan`] reads such a file.
 pub(super) fn load(
     path: &Path,
     rounds: impl Iterator<Item = Vec<Append>>,
@@ -290,12 +294,13 @@ pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(entries),
             Err(error) => return Err(BenchError::file("reading", path)(error)),
         }
-        let number =
+        // The header has the checksum at offset 0, and the body's length at offset 4.
+        let header_field =
             |offset: usize| u32::from_le_bytes([0, 1, 2, 3].map(|nth| header[offset + nth]));
-        body.resize(number(4) as usize, 0);
+        body.resize(header_field(4) as usize, 0);
         let read = file.read_exact(&mut body);
         read.map_err(BenchError::file("reading", path))?;
-        if crc32fast::hash(&body) != number(0) {
+        if crc32fast::hash(&body) != header_field(0) {
             let what = "records of the raw file";
             return Err(BenchError::Wrong {
                 what,

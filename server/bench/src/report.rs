@@ -1,4 +1,8 @@
-//! The reports of the log benchmarks. Each run prints one JSON object, with the same fields for every log store that is compared.
+//! The reports of `multiraft bench log`, which measures the write-ahead log that all Raft groups of a node share.
+//!
+//! Each run prints one JSON object. Its fields match those of the benchmarks of other log stores, so that results can be compared.
+//! A `Figure` is a measured number. The suffix `_s` means seconds, and an "apparent" size is the files' length rather than their
+//! allocated disk space.
 
 use std::path::Path;
 
@@ -9,7 +13,7 @@ use super::measure::{Figure, Latency, MIB, count_f64, disk_usage, max_rss_mib};
 
 /// The name of this log store in comparisons with others.
 pub(super) const BACKEND: &str = "multiraft";
-/// The report's `variant` for a run without special options, such as steady compaction.
+/// The report's `variant` for an ordinary run. An append run that compacts the log continuously has the variant `steady` instead.
 pub(super) const DEFAULT_VARIANT: &str = "default";
 /// The text of the report's `fsync_counter`, which says what the field `fsyncs` counts.
 const FSYNC_COUNTER: &str =
@@ -50,7 +54,7 @@ pub struct AppendReport {
     pub file_bytes_apparent: u64,
     pub device_bytes_written_per_payload_byte: Figure,
     pub device_flushes_per_s: Figure,
-    /// The bytes that the log wrote into its segments for each append, including padding.
+    /// The bytes that the log wrote into its segment files for each append, including padding.
     pub log_bytes_per_append: Figure,
     /// The sync calls of the whole process, including the warm-up and the comparison run on a plain file.
     pub fsyncs_of_run: u64,
@@ -77,6 +81,7 @@ impl AppendReport {
         let appends = count_f64(measurement.latency.len());
         let entries = appends * count_f64(plan.batch);
         let bytes = entries * f64::from(payload);
+        // `spent` is the increase of the resource counters during the measurement.
         let syncs = count_f64(measurement.spent.syncs);
         let (device_bytes, device_flushes) = (
             measurement.spent.device_bytes,
@@ -168,6 +173,7 @@ pub struct LoadFields {
     pub batch: u64,
     /// Whether the files were evicted from the page cache before the measurement.
     pub cold: bool,
+    /// The seconds that writing the data took.
     pub load_s: Figure,
 }
 
@@ -254,6 +260,7 @@ impl ReadReport {
 pub struct CompactReport {
     #[serde(flatten)]
     pub load: LoadFields,
+    /// The total seconds, which are `truncate_s` plus `reclaim_s`.
     pub compact_s: Figure,
     /// The seconds until the compaction was durable.
     pub truncate_s: Figure,

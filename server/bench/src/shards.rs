@@ -1,6 +1,7 @@
-//! Drives the log asynchronously, as a node does.
+//! Drives the write-ahead log asynchronously, as a node does. `multiraft bench log append --shards` uses this module.
 //!
-//! A shard is a thread that runs many groups. It submits one batch at a time, and the log's thread reports when that is durable.
+//! A shard is a thread that runs many Raft groups. A shard submits one batch of writes at a time, and the log's own thread reports
+//! when that batch is durable.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,17 +22,17 @@ const STOP_INTERVAL: Duration = Duration::from_millis(100);
 /// The sequence number ("ticket") of a batch that is durable, or the failure of the log.
 type Outcome = Result<u64, LogError>;
 
-/// The inbox of each shard.
+/// The sending end of each shard's inbox, by shard id. The log's thread reports each `Outcome` through it.
 #[derive(Default)]
 struct Inboxes(Mutex<BTreeMap<u32, Sender<Outcome>>>);
 
-// A send fails only if its shard has ended.
+// Send errors are ignored, because a send fails only if the receiving shard has ended.
 impl LogObserver for Inboxes {
     fn on_durable(&self, shard: u32, ticket: u64) {
         drop(self.0.lock()[&shard].send(Ok(ticket)));
     }
 
-    // The log has failed, and accepts no more writes.
+    // "Fenced" means that a write or sync has failed, and that the log accepts no more writes.
     fn on_fenced(&self, error: &LogError) {
         for inbox in self.0.lock().values() {
             drop(inbox.send(Err(error.clone())));

@@ -29,7 +29,7 @@ impl Stop {
         Ok(())
     }
 
-    /// Sleeps until `end`. Returns an error earlier if the flag is set or `check` fails.
+    /// Sleeps until `end`. Returns an error earlier if the flag is set, or if the caller's periodic `check` fails.
     pub(super) fn sleep_until(
         &self,
         end: Instant,
@@ -62,6 +62,7 @@ impl Signals {
         })
     }
 
+    /// Waits for the next SIGINT or SIGTERM.
     pub(super) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -80,8 +81,8 @@ impl Signals {
         }
     }
 
-    /// Runs `removal`, which deletes the benchmark's data from the servers. If it fails, a warning says that the data may remain.
-    /// `leftover_text` describes that data.
+    /// Runs `removal`, which deletes the benchmark's data from the servers. If the removal fails or a signal cancels it, a warning says
+    /// that the data may remain. `leftover_text` describes that data.
     ///
     /// An error in `done`, the benchmark's own result, takes precedence over an error of the removal.
     pub(super) async fn clean_up(

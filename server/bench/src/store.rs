@@ -1,4 +1,5 @@
-//! The interface between the append workload and the store that it measures: the log, or plain files.
+//! The interface between the append benchmark and the store that it measures. A store is either the write-ahead log that all Raft
+//! groups share, or plain files that serve as a baseline.
 
 use super::BenchError;
 
@@ -10,7 +11,7 @@ pub(super) struct Append {
     pub(super) first: u64,
     /// The number of entries.
     pub(super) count: u64,
-    /// The index up to which this append also compacts the group's log, if it does.
+    /// If set, this append also compacts the group's log up to this index.
     pub(super) compact_to: Option<u64>,
 }
 
@@ -45,6 +46,6 @@ pub(super) trait Store: Sync {
 
 /// One thread's handle to a [`Store`].
 pub(super) trait Writer {
-    /// Writes a round of appends, each to a different group, and returns when they are durable.
+    /// Writes the appends in `round` together, and returns when they are durable. Each append is for a different group.
     fn append(&mut self, round: &[Append]) -> Result<(), BenchError>;
 }

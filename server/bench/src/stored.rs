@@ -1,4 +1,5 @@
-//! The benchmarks of a Raft log that already has data. `load` writes the data, and `recover`, `read` and `compact` measure it.
+//! The subcommands of `multiraft bench log` that need a write-ahead log with data. `load` writes the data. `recover`, `read` and
+//! `compact` measure how fast the log reopens, reads and compacts that data.
 //!
 //! A child process loads the data, so that the measuring process starts without memory or state from the load.
 
@@ -36,6 +37,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the index that a group's last entry has after the load.
+///
+/// The entries are divided evenly among the groups, whose ids start at 1. The first groups get one entry each of the remainder.
 fn expected_last_index(args: &LoadArgs, group: u32) -> u64 {
     let groups = u64::from(args.groups);
     args.entries / groups + u64::from(u64::from(group - 1) < args.entries % groups)
@@ -43,6 +46,7 @@ fn expected_last_index(args: &LoadArgs, group: u32) -> u64 {
 
 /// Returns the appends of the load. Each item (a round) is one write to the log. The groups take turns, a few entries at a time.
 fn rounds(args: &LoadArgs) -> impl Iterator<Item = Vec<Append>> {
+    // A pass appends one batch to each group. Group 1 has the most entries, so it determines the number of passes.
     let passes = expected_last_index(args, 1).div_ceil(args.batch);
     let appends = (0..passes).flat_map(|pass| (1..=args.groups).map(move |group| (pass, group)));
     let mut appends = appends.filter_map(|(pass, group)| {
@@ -71,12 +75,13 @@ fn payload_bytes(args: &LoadArgs) -> f64 {
     count_f64(args.entries) * f64::from(args.payload)
 }
 
-/// Writes all entries durably, and prints the elapsed seconds.
+/// Writes all entries durably, and prints the elapsed seconds. `load_in_child` parses that output.
 pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> {
     let new_dir;
     let dir = if let Some(dir) = &args.into {
         dir
     } else {
+        // `true` keeps the directory after this command has ended.
         new_dir = WorkDir::create(&args.place.dir, needed_bytes(&args.load), true)?;
         new_dir.path()
     };
@@ -108,7 +113,7 @@ pub(super) fn load(args: &LoadBenchArgs, stop: &Stop) -> Result<(), BenchError> 
     Ok(())
 }
 
-/// Loads the data in a child process. Returns the seconds that the load took.
+/// Loads the data in a child process, which gets `switches` as additional flags. Returns the seconds that the load took.
 fn load_in_child(
     args: &LoadArgs,
     dir: &Path,
@@ -135,6 +140,8 @@ fn load_in_child(
 }
 
 /// Runs a child process, and returns its standard output. The child is killed if `stop` is set.
+///
+/// `what` describes the action in the error message if the child cannot be started.
 pub(super) fn run_child(
     mut command: Command,
     what: &'static str,
@@ -170,6 +177,7 @@ pub(super) fn run_child(
     Ok(output)
 }
 
+/// Returns the report fields that describe the loaded data. `is_cold` says whether the files were evicted from the page cache.
 fn load_fields(args: &LoadArgs, bench: &'static str, is_cold: bool, load_s: f64) -> LoadFields {
     LoadFields {
         bench,
@@ -229,7 +237,7 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     })
 }
 
-/// Measures a scan of the same entries in a plain file, for comparison.
+/// Measures a scan of the same entries in a plain file, for comparison with `log_s`, the log's recovery time in seconds.
 fn recover_raw(args: &LoadArgs, work: &WorkDir, log_s: f64) -> Result<RawRecovery, BenchError> {
     let started = Instant::now();
     let entries = raw::scan(&work.path().join(RAW_FILE))?;
@@ -336,7 +344,7 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let log = work.path().join(LOG_DIR);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     // `disk_usage` returns the pair (allocated bytes, apparent bytes).
-    let before_files = disk_usage(&log);
+    let usage_before = disk_usage(&log);
     let start_counters = Counters::now(work.path(), store.syncs());
     let started = Instant::now();
     // Returns the first and last index that a group keeps.
@@ -349,17 +357,19 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
         .collect();
     store.compact(&compact_to)?;
     let truncate_s = started.elapsed().as_secs_f64();
+    // The log frees disk space in the background. The loop below advances `compact_s` to the last change of the disk usage.
     let mut compact_s = truncate_s;
-    let (mut after_files, mut unchanged_since) = (disk_usage(&log), Instant::now());
+    let (mut usage_after, mut unchanged_since) = (disk_usage(&log), Instant::now());
     let limit = Instant::now() + SETTLE_TIMEOUT;
     while unchanged_since.elapsed() < SETTLE_TIME && Instant::now() < limit {
         stop.sleep_until(Instant::now() + POLL_INTERVAL, || store.check())?;
         let now = disk_usage(&log);
-        if now != after_files {
-            (after_files, unchanged_since) = (now, Instant::now());
+        if now != usage_after {
+            (usage_after, unchanged_since) = (now, Instant::now());
             compact_s = started.elapsed().as_secs_f64();
         } else if store.is_too_large() {
-            // Reclamation is still running. It moves live entries into a preallocated segment, which changes no file's size.
+            // The log still exceeds its size limit, so reclamation has not finished. Reclamation moves live entries into a
+            // preallocated segment file, which changes no file's size.
             unchanged_since = Instant::now();
         }
     }
@@ -369,7 +379,7 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
         !store.has_bounds(*group, first, last)
     });
     let groups_wrong = wrong.count() as u64;
-    let live: u64 = (1..=load.groups)
+    let kept_entries: u64 = (1..=load.groups)
         .map(|g| kept_range(g).1 - kept_range(g).0 + 1)
         .sum();
     let max_rss_mib = max_rss_mib();
@@ -379,12 +389,12 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
         compact_s: Figure(compact_s),
         truncate_s: Figure(truncate_s),
         reclaim_s: Figure(compact_s - truncate_s),
-        disk_bytes_before: before_files.0,
-        disk_bytes_after: after_files.0,
-        disk_bytes_reclaimed: before_files.0.saturating_sub(after_files.0),
-        apparent_bytes_before: before_files.1,
-        apparent_bytes_after: after_files.1,
-        live_payload_bytes: live * u64::from(load.payload),
+        disk_bytes_before: usage_before.0,
+        disk_bytes_after: usage_after.0,
+        disk_bytes_reclaimed: usage_before.0.saturating_sub(usage_after.0),
+        apparent_bytes_before: usage_before.1,
+        apparent_bytes_after: usage_after.1,
+        live_payload_bytes: kept_entries * u64::from(load.payload),
         write_bytes: spent.write_bytes,
         fsyncs: spent.syncs,
         cpu_s: Figure(spent.cpu_s),

@@ -1,4 +1,5 @@
-//! Runs the append workload briefly for each combination ("cell") of a number of groups and a number of writer threads.
+//! Runs `multiraft bench log append --sweep`. A sweep runs the append workload briefly for each combination ("cell") of a number of
+//! Raft groups and a number of writer threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,8 @@ impl Sweep {
 
 /// Returns the combinations to measure, as `(groups, writer threads)`.
 ///
-/// Each group belongs to one thread, so a combination is skipped if it has fewer than `--depth` groups for each thread.
+/// A thread appends to `--depth` groups at once, and each group belongs to one thread. A combination is therefore skipped if it has
+/// fewer than `--depth` groups for each thread.
 pub(super) fn cells(args: &AppendBenchArgs) -> Vec<(u32, u32)> {
     let ascending = |numbers: &[u32]| numbers.iter().copied().collect::<BTreeSet<_>>();
     let (groups, writers) = (
@@ -66,17 +68,18 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
             writers,
             ..*plan
         };
-        let cell = WorkDir::create(work.path(), MARGIN_BYTES, args.place.keep)?;
+        let dir = WorkDir::create(work.path(), MARGIN_BYTES, args.place.keep)?;
+        // `.0` is the run's report.
         sweep
             .cells
-            .push(append_to_log(args.writes.into(), args.payload, &plan, &cell, stop, &bar)?.0);
+            .push(append_to_log(args.writes.into(), args.payload, &plan, &dir, stop, &bar)?.0);
         bar.inc(1);
     }
     if !args.no_raw {
         let path = work.path().join("raw.log");
         let raw = Raw::create(&path, raw_bytes, args.payload, stop)?;
-        let counts: BTreeSet<u32> = sweep.cells.iter().map(|cell| cell.writers).collect();
-        for writers in counts {
+        let writer_counts: BTreeSet<u32> = sweep.cells.iter().map(|cell| cell.writers).collect();
+        for writers in writer_counts {
             bar.set_message(format!("{writers} writers, a bare file"));
             let plan = Plan {
                 groups: max_groups,

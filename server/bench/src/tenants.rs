@@ -50,13 +50,15 @@ pub fn run(
     Box::pin(command_error::adapt(WHAT, running))
 }
 
+/// Returns the future that runs the whole benchmark. The future creates temporary groups if needed, and deletes them afterwards.
 #[inline(never)]
 pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -> Running {
     Box::pin(async move {
         args.check(&options)?;
-        // This read fails early if a process id is wrong.
+        // Reading the servers' resource usage now detects a wrong process id before the run.
         Usage::of(&args.pids)?;
         let args = Arc::new(args);
+        // `existing` has the id of each tenant's Raft group, or is empty if the tenants have no groups of their own.
         // `None` means that the groups do not exist, so the benchmark creates temporary ("scratch") groups.
         let existing = match args.isolation {
             Isolation::Group => groups::existing(&args, &options).await?,
@@ -68,7 +70,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
         let mut scratch = Scratch::connect(&options).await?;
         let mut signals = Signals::listen()?;
         let done = async {
-            // A signal does not cancel the creation, because a cancelled request could take effect after the final deletion.
+            // A signal does not cancel the creation of the groups, because a cancelled request could take effect after their deletion.
             let groups = scratch.create(args.tenants).await?;
             signals
                 .run(measure_and_print(&args, &groups, &options, format))
@@ -82,7 +84,7 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
     })
 }
 
-/// Runs one measurement, or searches for the most tenants that stay within a latency bound. Prints the report.
+/// Runs one measurement, or searches for the largest number of tenants that stays within a latency bound. Prints the report.
 async fn measure_and_print(
     args: &Arc<TenantsArgs>,
     groups: &[u32],
@@ -113,6 +115,7 @@ async fn measure(
     let bar = progress("setting up tenants", count.into());
     let mut numbers = 0..count;
     let mut starting = JoinSet::new();
+    // Each iteration fills `starting` up to `MAX_CONCURRENT_SETUPS` tasks, and then waits until one tenant is set up.
     loop {
         for number in numbers
             .by_ref()
@@ -141,6 +144,7 @@ async fn measure(
     let measurement_start = begin + Duration::from_secs(args.warmup);
     let end = measurement_start + Duration::from_secs(args.seconds);
     tally.measure_from(measurement_start);
+    // Each tenant has one task for each type of call.
     let mut loops = JoinSet::new();
     for tenant in &tenants {
         for call in Call::ALL {

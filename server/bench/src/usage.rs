@@ -1,4 +1,5 @@
-//! Reads the CPU time, disk writes and memory of the server processes from `/proc`.
+//! Reads the CPU time, disk writes and memory of the server processes from `/proc`. `multiraft bench kv` and `multiraft bench tenants`
+//! report these for the processes in `--pids`.
 
 use std::fs::read_to_string;
 

@@ -13,7 +13,8 @@ use multiraft_kv::disk_space::free_bytes;
 
 use super::BenchError;
 
-/// The disk space that a log needs in addition to its data, for preallocated segments and its reserve of free space.
+/// The disk space that the write-ahead log needs in addition to its data. It covers the preallocated segment files, and the minimum
+/// of free space that the log leaves on its disk.
 pub(super) const MARGIN_BYTES: u64 = 768 << 20;
 
 /// The file system type of tmpfs, as `statfs` reports it.

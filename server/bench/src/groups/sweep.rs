@@ -1,4 +1,5 @@
-//! Runs one workload for each combination of a number of groups and a number of operations in flight.
+//! Runs a sweep: one workload, repeated for each combination of a number of Raft groups and a number of operations in flight.
+//! `multiraft bench` runs a sweep if these flags give more than one combination.
 //!
 //! The result is a table, or an HTML page with charts. Each combination ("cell") runs in its own process, so that it does not
 //! inherit memory from the previous one.
@@ -32,8 +33,9 @@ pub(crate) fn sweep(
     on_report: &dyn Fn(&Value),
 ) -> Result<(), BenchError> {
     let program = std::env::current_exe().map_err(BenchError::io("finding this program"))?;
-    // The 0 is the free disk space that is required.
-    let work = WorkDir::create(&args.dir, 0, args.keep)?; // a killed child cannot remove its own files
+    // The child processes work inside this directory, because a killed child cannot remove its own files.
+    // The 0 means that no minimum of free space is required.
+    let work = WorkDir::create(&args.dir, 0, args.keep)?;
     for groups in &args.groups {
         for inflight in &args.inflight {
             let mut command = Command::new(&program);
@@ -147,19 +149,20 @@ impl Cells {
             (Axis("groups"), groups, inflight, "in flight")
         };
         let curve_values = distinct_values(curve_pointer);
-        let curve = |name: &f64, (_, pointer, scale): &Column| {
+        let curve = |value: &f64, (_, pointer, scale): &Column| {
             let runs = self.runs.iter();
             // The values are whole numbers, so this is a test for equality.
-            let runs = runs.filter(|run| (number(run, curve_pointer, 1.0) - name).abs() < 0.5);
+            let runs = runs.filter(|run| (number(run, curve_pointer, 1.0) - value).abs() < 0.5);
             let points =
                 runs.map(|run| (number(run, x_pointer, 1.0), number(run, pointer, *scale)));
             Curve {
-                name: format!("{name:.0} {unit}"),
+                name: format!("{value:.0} {unit}"),
+                // A logarithmic axis can show only positive values.
                 points: points.filter(|point| point.1 > 0.0).collect(),
             }
         };
         let charts = self.columns().iter().map(|column| {
-            let curves = curve_values.iter().map(|name| curve(name, column));
+            let curves = curve_values.iter().map(|value| curve(value, column));
             (column.0, curves.collect())
         });
         let title = format!("multiraft bench {}", self.workload.name());

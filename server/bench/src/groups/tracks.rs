@@ -1,4 +1,4 @@
-//! Tracks each group's commits, to measure how long the groups stall when a node is killed.
+//! Tracks each Raft group's commits, so that `multiraft bench failover` can measure how long the groups stall when a node is killed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ pub(super) struct Tracks {
     killed_at: AtomicU64,
     /// The index of the killed node.
     victim: AtomicU64,
+    /// The commit times, indexed by group id. Ids start at 1, so element 0 is unused.
     groups: Vec<Track>,
 }
 

@@ -1,4 +1,6 @@
-//! Measures the resources that this process uses between two samples. The process runs all three nodes and the clients.
+//! Measures the resources that this process uses in a "window", the time between two samples of its counters.
+//!
+//! The benchmarks of Raft groups call this module. They run all three nodes and the clients in this one process.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,12 +16,13 @@ const TICKS_PER_S: f64 = 100.0;
 /// The values of all counters at one moment.
 pub(super) struct Sample {
     pub at: Instant,
+    /// The CPU time, disk writes and syncs so far.
     spent: Counters,
     /// The bytes and packets that the loopback interface has received, including those of other programs.
     loopback: [u64; 2],
-    /// User and system time of this process.
+    /// The user and system time of this process, in clock ticks.
     own_ticks: [u64; 2],
-    /// Times of all cores: user, nice, system, idle, I/O wait, interrupts, soft interrupts, steal.
+    /// The clock ticks of all cores: user, nice, system, idle, I/O wait, interrupts, soft interrupts, steal.
     machine_ticks: [u64; 8],
     /// The context switches of this process.
     switches: u64,
@@ -28,14 +31,17 @@ pub(super) struct Sample {
 /// The differences between two samples, and the rates that follow from them.
 pub(super) struct Window {
     seconds: f64,
+    /// The CPU time, disk writes and syncs in the window.
     spent: Counters,
     /// The number of operations that completed in the window.
     ops: f64,
+    /// The CPU use of this process. 100 means one whole core.
     pub cpu_percent: f64,
     /// The CPU time for each operation, in microseconds.
     pub cpu_us_each: f64,
     /// The bytes per second that the loopback interface has received.
     pub loopback_per_s: f64,
+    // The remaining fields are the increases of the counters in `Sample`. `packets` counts those of the loopback interface.
     switches: f64,
     packets: f64,
     own_ticks: [f64; 2],
@@ -56,6 +62,7 @@ impl Sample {
         }
     }
 
+    /// Returns the window from `before` to this sample. `ops` is the number of operations that completed in that time.
     pub fn since(&self, before: &Self, ops: f64) -> Window {
         let seconds = (self.at - before.at).as_secs_f64();
         let spent = self.spent.since(&before.spent);
@@ -80,6 +87,7 @@ impl Window {
         self.ops / count_f64(self.spent.syncs)
     }
 
+    /// Adds the CPU times of this process, and the load of the whole machine, to a run's JSON report.
     fn record_cpu(&self, fields: &mut Fields) {
         let [user, system] = self.own_ticks;
         put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));
@@ -131,7 +139,7 @@ pub(super) fn resident_kib() -> u64 {
     proc_number("/proc/self/status", "VmRSS:")
 }
 
-/// Reads `N` numbers from a file in `/proc`, starting `skipped` words after `label`. A missing number is zero.
+/// Reads `N` numbers from a file in `/proc`, starting `skipped` words after the last occurrence of `label`. A missing number is zero.
 fn counters<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N] {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let (_, rest) = text.rsplit_once(label).unwrap_or_default();

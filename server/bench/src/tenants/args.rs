@@ -1,6 +1,7 @@
 //! The flags of `multiraft bench tenants`.
 //!
-//! A tenant is one simulated Kubernetes control plane.
+//! A tenant is one simulated Kubernetes control plane. A group is one Raft group of a multiraft cluster, which a client sees as an
+//! etcd cluster of its own.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Measures how many entries share one fsync in the nodes' logs.
+//! Measures how many Raft entries share one fsync in the nodes' write-ahead logs, for the report of `multiraft bench tenants`.
 //!
 //! A status request briefly blocks a node's log, so the counters are read only before the warm-up and after the last call.
 
@@ -15,8 +15,8 @@ use crate::measure::count_f64;
 pub(super) struct LogCounters(BTreeMap<u32, (u64, u64)>);
 
 impl LogCounters {
-    /// Reads the counters of all nodes. The result is empty for etcd, for older nodes, and for a client that may not read a
-    /// status.
+    /// Reads the counters of all nodes. The result is empty for etcd servers, for nodes whose release lacks these counters, and
+    /// for a client that is not permitted to read a node's status.
     pub async fn read(options: &Options) -> Self {
         let (nodes, _) = all_statuses(WHAT, &options.quiet())
             .await
@@ -27,7 +27,9 @@ impl LogCounters {
         Self(counters.collect())
     }
 
-    /// Returns the entries per fsync since `before`. A node is left out if its counters have decreased, which indicates a restart.
+    /// Returns the entries per fsync since `before`, or `None` if there was no fsync.
+    ///
+    /// A node is left out if `before` lacks it, or if its counters have decreased, which indicates a restart.
     pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
         let growth = self.0.iter().filter_map(|(id, now)| {
             let earlier = before.0.get(id)?;

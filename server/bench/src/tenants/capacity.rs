@@ -1,4 +1,5 @@
-//! Runs `--find-capacity`, which searches for the largest number of tenants whose p99 write latency stays within a bound.
+//! Runs `multiraft bench tenants --find-capacity`. It searches for the largest number of tenants (simulated Kubernetes control
+//! planes) whose p99 write latency stays within a bound.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use serde::Serialize;
 use super::report::Report;
 use crate::internal::Error;
 
-/// The search ends when the remaining uncertainty is at most the capacity divided by this number.
+/// The search ends when `Search::exceeded_at` is above the capacity by at most the capacity divided by this number, or by 1.
 const TOLERANCE_DIVISOR: u32 = 16;
 
 /// The result of the search.
@@ -22,8 +23,10 @@ pub(super) struct Search {
 
 /// Returns the number of tenants for the next run, or `None` when the search is complete.
 ///
+/// `passed` is the largest number whose run stayed within the bound, or 0. `failed` is the smallest number whose run failed.
+///
 /// The number starts at an eighth of `max`, doubles up to `max`, and is bisected after the first failure. It starts low, because
-/// an overload in the first run would distort the later ones.
+/// an overload in the first run would distort the later runs.
 fn next_tenant_count(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> {
     match failed {
         None => (passed < max).then(|| (2 * passed).clamp(max.div_ceil(8), max)),
@@ -34,6 +37,7 @@ fn next_tenant_count(passed: u32, failed: Option<u32>, max: u32) -> Option<u32> 
 }
 
 impl Search {
+    /// Runs the search with up to `max` tenants. `measure` runs the benchmark once with the given number of tenants.
     pub async fn run<F: Future<Output = Result<Report, Error>>>(
         max: u32,
         bound: Duration,
@@ -46,7 +50,7 @@ impl Search {
         };
         while let Some(tenants) = next_tenant_count(search.capacity, search.exceeded_at, max) {
             let report = match measure(tenants).await {
-                // Overloaded servers can fail during the setup.
+                // Overloaded servers can fail during the setup. After a run has passed, an error therefore counts as an overload.
                 Err(error) if search.capacity > 0 => {
                     eprintln!("tenants: {tenants}, failure: {error}");
                     search.exceeded_at = Some(tenants);

@@ -1,4 +1,5 @@
-//! Provides a group for each simulated tenant: either existing groups, or temporary ("scratch") groups for one run.
+//! Provides a Raft group for each tenant (simulated Kubernetes control plane) of `multiraft bench tenants`. The groups either exist
+//! already, or are temporary ("scratch") groups for one run.
 
 use std::sync::Arc;
 
@@ -33,6 +34,7 @@ pub(super) async fn existing(
             ..RangeRequest::default()
         };
         let get = client.group_request(&group.into(), get);
+        // `answer` waits for the response, at most until the client's timeout.
         match client.answer(WHAT, client.kv().range(get)).await {
             Ok(_) => {}
             Err(error) if error.code() == Some(Code::NotFound) && args.first_group.is_none() => {
@@ -44,13 +46,16 @@ pub(super) async fn existing(
     Ok(Some(groups.collect()))
 }
 
-/// Temporary groups. A cluster with a metadata group (a `Directory`) chooses their nodes itself. In any other cluster, they run on
-/// the endpoints.
+/// The temporary groups of one run.
+///
+/// A cluster may have a directory, the Raft group that records its nodes and groups. The directory then chooses each new group's nodes.
+/// Without a directory, the groups run on the nodes at the endpoints and on their peers.
 pub(super) struct Scratch {
     /// The prefix of the groups' names. It is random, so that no other group is used or deleted.
     pub prefix: String,
     /// The names of the groups whose creation was attempted.
     names: Vec<String>,
+    /// The client of the cluster's directory, if the cluster has one.
     directory: Option<Directory>,
     options: Options,
 }
@@ -94,6 +99,7 @@ impl Scratch {
                 self.names.push(name.clone());
                 let name = GroupRef::Name(name);
                 ids.push(
+                    // The empty lists of members and nodes select the members automatically.
                     groups::create(&name, &[], &[], &self.options)
                         .await?
                         .group_id,

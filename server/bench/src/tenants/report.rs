@@ -1,4 +1,6 @@
-//! Collects the latencies and failures of the simulated tenants, and reports them as a table, charts or JSON.
+//! Collects the latencies and failures of `multiraft bench tenants`, and reports them as a table, charts or JSON.
+//!
+//! A tenant is one simulated Kubernetes control plane.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -24,6 +26,7 @@ const X_AXIS_LABEL: &str = "N, where 1 call in N is slower";
 pub(super) struct Tally {
     /// The end of the warm-up. Calls that were scheduled earlier are not recorded.
     from: OnceLock<Instant>,
+    /// The latencies in nanoseconds, by the name of the call. Watch events have the name `event`.
     latencies: Mutex<BTreeMap<&'static str, Histogram<u64>>>,
     problems: Mutex<Problems>,
 }
@@ -38,6 +41,7 @@ struct Problems {
 }
 
 impl Tally {
+    /// Sets the end of the warm-up. No latency is recorded before this method has been called.
     pub fn measure_from(&self, start: Instant) {
         self.from.get_or_init(|| start);
     }
@@ -51,6 +55,7 @@ impl Tally {
         }
     }
 
+    /// Counts a failed call, even during the warm-up. Only the first error message is kept.
     pub fn fail(&self, error: String) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let mut problems = self.problems.lock();
@@ -96,7 +101,8 @@ impl Tally {
 struct Figures {
     count: u64,
     latency_us: Latency,
-    /// The points of the tail latency curve: N = 2, 4, 8 and so on, with the microseconds that one call in N exceeds.
+    /// The points `(N, latency)` of the tail latency curve, for N = 2, 4, 8 and so on. One call in N takes longer than `latency`
+    /// microseconds.
     #[serde(skip)]
     tail: Vec<(f64, f64)>,
 }
@@ -126,7 +132,9 @@ pub(super) struct Report {
     calls: BTreeMap<&'static str, Figures>,
     #[serde(flatten)]
     problems: Problems,
+    /// The resource usage of the server processes, if `--pids` was given.
     servers: Option<Servers>,
+    /// The number of Raft entries that shared one fsync in the nodes' logs, if the nodes report it.
     entries_per_fsync: Option<Figure>,
 }
 

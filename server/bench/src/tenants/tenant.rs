@@ -1,4 +1,4 @@
-//! Simulates one tenant, which is a Kubernetes control plane with its connections, objects and calls.
+//! Simulates one tenant of `multiraft bench tenants`. A tenant is a Kubernetes control plane with its connections, objects and calls.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,6 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const LOAD_BATCH_OBJECTS: usize = 50;
 const LOAD_BATCH_BYTES: usize = 1 << 20;
 
+/// The types of call that a tenant makes, each at its own rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Call {
     Write,
@@ -47,7 +48,7 @@ impl Call {
 /// The revisions that the tenant has observed for one object.
 #[derive(Default)]
 pub(super) struct Object {
-    /// The object's newest revision according to the responses.
+    /// The object's newest revision, according to the responses to the tenant's writes.
     pub written: AtomicI64,
     /// The revision of the object's last watch event, or of the initial load.
     pub seen: AtomicI64,
@@ -65,9 +66,10 @@ pub(super) struct Tenant {
     pub time_origin: Instant,
     /// The tenant's index, from 0.
     number: u32,
-    /// The tenant's group, with `--isolation group`.
+    /// The id of the tenant's own Raft group. It is set only with `--isolation group`.
     group: Option<u32>,
     options: Options,
+    /// A counter that selects the endpoint of the next connection, round-robin.
     next_endpoint: AtomicUsize,
     /// The revision that was current at the previous compaction. The next compaction discards the history before it.
     next_compaction_revision: AtomicI64,
@@ -82,6 +84,7 @@ impl Tenant {
         mut options: Options,
         tally: Arc<Tally>,
     ) -> Result<Arc<Self>, Error> {
+        // With this isolation, each tenant has its own etcd cluster, and uses only its share of the endpoints.
         if args.isolation == Isolation::Cluster {
             let endpoints_per_tenant = options.endpoints.len() / args.tenants as usize;
             options.endpoints = options.endpoints[number as usize * endpoints_per_tenant..]
@@ -121,6 +124,7 @@ impl Tenant {
         Error::refused(WHAT, self.describe(status))
     }
 
+    /// Formats the error of a failed call, with the tenant's number.
     pub fn describe(&self, status: &Status) -> String {
         format!(
             "tenant {}: {:?}: {}",
@@ -137,6 +141,7 @@ impl Tenant {
         Client::connect(&endpoints[next], &self.options).await
     }
 
+    /// Wraps a message in a request, which is addressed to the tenant's group if the tenant has one.
     pub fn request<T>(&self, client: &Client, message: T) -> Request<T> {
         match self.group {
             Some(group) => client.group_request(&group.into(), message),
@@ -164,11 +169,13 @@ impl Tenant {
         .into()
     }
 
+    /// Returns the object that a key belongs to. A key ends with the object's index.
     pub fn object_of(&self, key: &[u8]) -> Option<&Object> {
         let number = str::from_utf8(key).ok()?.rsplit('-').next()?;
         self.objects.get(number.parse::<usize>().ok()?)
     }
 
+    /// Returns the connection for the object's kind.
     fn client(&self, object: usize) -> Client {
         let kind = object % self.args.kinds as usize;
         self.clients[kind % self.clients.len()].lock().clone()
@@ -226,7 +233,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// Returns the newest revision of any object, according to the responses.
+    /// Returns the newest revision of any object, according to the responses to the tenant's writes.
     pub fn revision(&self) -> i64 {
         let written = self
             .objects
@@ -243,7 +250,7 @@ impl Tenant {
 
     /// Starts calls of one type at the configured rate until `end`, without waiting for the earlier ones.
     pub async fn drive(self: Arc<Self>, call: Call, end: Instant) {
-        let mean_seconds = match call {
+        let mean_pause_s = match call {
             Call::Write => self.args.writes.recip(),
             Call::Read => self.args.reads.recip(),
             Call::List => self.args.lists.recip(),
@@ -259,12 +266,14 @@ impl Tenant {
                 pause_factor = -(1.0 - rand::random::<f64>()).ln();
             }
             match Duration::try_from_secs_f64(
-                mean_seconds * std::mem::replace(&mut pause_factor, 1.0),
+                mean_pause_s * std::mem::replace(&mut pause_factor, 1.0),
             ) {
                 Ok(pause) if scheduled_at + pause < end => scheduled_at += pause,
+                // The next call would start after `end`, or the pause is infinite because this type of call is disabled.
                 Ok(_) | Err(_) => break,
             }
             sleep_until(scheduled_at).await;
+            // Finished tasks are removed, so that the set does not keep growing.
             while calls.try_join_next().is_some() {}
             calls.spawn(Arc::clone(&self).attempt(call, scheduled_at));
         }
@@ -283,10 +292,12 @@ impl Tenant {
 
     async fn call(&self, call: Call, object: usize, scheduled_at: Instant) -> Result<(), Status> {
         let client = self.client(object);
-        let (range, count) = match call {
+        // Reads and lists yield a range request, and the number of objects that it must return.
+        let (range, expected_count) = match call {
             Call::Write => return self.update(&client, object, scheduled_at).await,
             Call::Compact => {
                 let revision = self.next_compaction_revision.swap(self.revision(), Relaxed);
+                // The first call only records a revision. A later call compacts only if there was a write since the previous call.
                 if revision > 0 && revision < self.revision() {
                     let compaction = CompactionRequest {
                         revision,
@@ -310,13 +321,13 @@ impl Tenant {
             }
         };
         let found = client.kv().range(self.request(&client, range)).await?;
-        if found.get_ref().kvs.len() < count {
+        if found.get_ref().kvs.len() < expected_count {
             return Err(Status::data_loss("an object is missing"));
         }
         Ok(())
     }
 
-    /// Updates an object with compare-and-swap. Like an API server, it retries after a conflict.
+    /// Updates an object with compare-and-swap. Like a Kubernetes API server, it retries after a conflict.
     async fn update(
         &self,
         client: &Client,
@@ -346,6 +357,7 @@ impl Tenant {
                 written.fetch_max(response.header.unwrap_or_default().revision, Relaxed);
                 return Ok(());
             }
+            // The comparison has failed. The transaction has read the object instead, which gives the revision for the retry.
             let found = match response.responses.pop().and_then(|op| op.response) {
                 Some(response_op::Response::ResponseRange(RangeResponse { mut kvs, .. })) => {
                     kvs.pop()

@@ -1,5 +1,5 @@
-//! Runs the watches of a tenant (a simulated Kubernetes control plane), and checks the order of their events. Each of the tenant's
-//! connections has one watch stream.
+//! Runs the watches of one tenant (a simulated Kubernetes control plane) of `multiraft bench tenants`, and checks the order of their
+//! events. Each of the tenant's connections has one watch stream.
 //!
 //! If a stream ends, the connection moves to the next endpoint. The watches resume there, and later calls go there too.
 
@@ -25,20 +25,21 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// The watches of one connection. A watch's id is its position in `kinds`, plus one.
 struct Watches {
     tenant: Arc<Tenant>,
+    /// The connection's index in `tenant.clients`.
     connection: usize,
     /// Each watched kind of object, and the revision from which its watch resumes.
     kinds: Vec<(usize, i64)>,
 }
 
-/// Opens all streams of a tenant, and reads them in `tasks`.
+/// Opens all watch streams of a tenant, and spawns a task in `tasks` to read each stream.
 pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Result<(), Error> {
-    let (connections, next) = (tenant.clients.len(), tenant.revision() + 1);
+    let (connections, start_revision) = (tenant.clients.len(), tenant.revision() + 1);
     for connection in 0..connections {
         let kinds = (connection..tenant.args.kinds as usize).step_by(connections);
         let watches = Watches {
             tenant: Arc::clone(tenant),
             connection,
-            kinds: kinds.map(|kind| (kind, next)).collect(),
+            kinds: kinds.map(|kind| (kind, start_revision)).collect(),
         };
         let stream = watches
             .open()
@@ -56,6 +57,7 @@ struct WatchStream {
 }
 
 impl Watches {
+    /// Opens a watch stream, and creates one watch on it for each kind.
     async fn open(&self) -> Result<WatchStream, Status> {
         let create = |(&(kind, start_revision), watch_id)| {
             let (key, range_end) = self.tenant.range_of_kind(kind);
@@ -84,7 +86,7 @@ impl Watches {
         })
     }
 
-    /// Reads the stream. Each time it ends, this counts a failure and opens a new stream.
+    /// Reads the stream. Each time the stream ends, this method counts a failure and opens a new stream.
     async fn run(mut self, stream: WatchStream) {
         let mut opened = Ok(stream);
         loop {
@@ -110,23 +112,25 @@ impl Watches {
                 Err(status) => return status,
             };
             let position = usize::try_from(response.watch_id - 1).ok();
-            let Some((_, next)) = position.and_then(|position| self.kinds.get_mut(position)) else {
+            let Some((_, resume_at)) = position.and_then(|position| self.kinds.get_mut(position))
+            else {
                 return Status::unknown(format!("a watch was refused: {}", response.cancel_reason));
             };
             if response.canceled {
-                *next = response.compact_revision.max(*next);
+                // If the history was compacted, the watch resumes at the oldest revision that remains.
+                *resume_at = response.compact_revision.max(*resume_at);
                 return Status::unknown(format!(
-                    "a watch was cancelled at revision {next}: {}",
+                    "a watch was cancelled at revision {resume_at}: {}",
                     response.cancel_reason
                 ));
             }
             // An empty response is a progress notification.
             if response.events.is_empty() && !response.created {
-                *next = (response.header.unwrap_or_default().revision + 1).max(*next);
+                *resume_at = (response.header.unwrap_or_default().revision + 1).max(*resume_at);
             }
             for event in &response.events {
                 match check_event(&self.tenant, event) {
-                    Some(revision) => *next = revision + 1,
+                    Some(revision) => *resume_at = revision + 1,
                     None => self.tenant.tally.count_wrong_event(),
                 }
             }
@@ -134,10 +138,11 @@ impl Watches {
     }
 }
 
-/// Records an event's latency. Returns its revision, or `None` unless it directly follows the previous event of its object.
+/// Records an event's latency. Returns the event's revision if the event directly follows the previous event of its object.
+/// Returns `None` for any other event.
 fn check_event(tenant: &Tenant, event: &Event) -> Option<i64> {
     let kv = event.kv.as_ref()?;
-    let last = tenant
+    let last_seen = tenant
         .object_of(&kv.key)?
         .seen
         .swap(kv.mod_revision, Relaxed);
@@ -150,6 +155,6 @@ fn check_event(tenant: &Tenant, event: &Event) -> Option<i64> {
     let is_in_sequence = event
         .prev_kv
         .as_ref()
-        .is_none_or(|previous| previous.mod_revision == last);
-    (is_in_sequence && last < kv.mod_revision).then_some(kv.mod_revision)
+        .is_none_or(|previous| previous.mod_revision == last_seen);
+    (is_in_sequence && last_seen < kv.mod_revision).then_some(kv.mod_revision)
 }
