@@ -1,4 +1,5 @@
-//! Parsers for the addresses of hosts and members. Each error message describes the correct form.
+//! Parses the addresses that an operator gives for hosts and for the members of a Raft group. Each error message describes the
+//! correct form.
 
 use std::net::IpAddr;
 
@@ -29,7 +30,7 @@ pub fn parse_member(text: &str) -> Result<MemberConfig, String> {
 /// Parses a host with an optional port, such as `node1.example:5000`, `10.0.0.1`, `[::1]:5000` or `https://node1.example:5000`.
 pub fn parse_host(text: &str) -> Result<(String, Option<u16>), String> {
     let address = without_scheme(text)?;
-    // An IPv6 address contains colons itself.
+    // An IPv6 address contains colons itself. The last colon therefore starts a port only if it is the only colon, or follows `]`.
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
         _ => (address, None),
@@ -80,6 +81,8 @@ fn checked_host(host: &str) -> Result<String, String> {
 }
 
 /// Splits an optional `:ROLE` suffix from an address. The API calls a voter `Member`, and a learner `Observer`.
+///
+/// A witness votes but stores no data. An address without a suffix is a voter's.
 fn split_role(text: &str) -> Result<(&str, Role), String> {
     let (address, last) = text.rsplit_once(':').ok_or("the port is missing")?;
     Ok(match &*last.to_ascii_lowercase() {

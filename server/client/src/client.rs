@@ -1,4 +1,4 @@
-//! A connection to a node's API.
+//! A connection to one node's gRPC API. The command line and this crate's procedures make their calls through it.
 //!
 //! A node can be *enrolled*: it is recorded in the directory, the Raft group that lists a cluster's nodes and groups. An enrolled
 //! node forwards calls to the other nodes.
@@ -31,7 +31,7 @@ use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};
 
-/// The maximum size of a response. A range without a limit can be large, but a node's own limits are lower than this.
+/// The maximum size of a response ("answer"). A range without a limit can be large, but a node's own limits are lower than this.
 pub const ANSWER_BYTES: usize = 256 << 20;
 
 /// The metadata key that addresses a call of the Node, Admin or Console service to a node by its id. A node that is enrolled in a
@@ -50,7 +50,7 @@ const PING_PERIOD: Duration = Duration::from_secs(10);
 /// The timeout of a keep-alive ping. It is long because the response queues behind all data that is already in flight.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A channel that sends the token with each call.
+/// A gRPC channel that adds the metadata of `Bearer` to each call.
 pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 
 /// An interceptor that adds metadata to each call: the bearer token from `--token`, and the node chosen with [`Client::via`].
@@ -82,6 +82,7 @@ pub struct Client {
     endpoint: String,
     /// The value of `--timeout`, if it was given.
     explicit_timeout: Option<Duration>,
+    /// The timeout of each call: the value of `--timeout`, or else a default.
     timeout: Duration,
     /// The etcd auth token from [`Self::log_in`], which identifies the user to a group.
     token: Option<MetadataValue<Ascii>>,
@@ -148,10 +149,10 @@ impl Client {
         }
     }
 
-    /// Connects to an address that a node has reported.
+    /// Connects to an address that a node has reported ("named"), such as the address of a peer.
     ///
-    /// The token is only sent to the configured endpoints, because any other receiver could misuse it. A reported address is
-    /// therefore refused if there is a token, or if the address is a URL, unless it is also a configured endpoint.
+    /// The bearer token is only sent to the configured endpoints, because any other receiver could misuse it. An address that is not
+    /// a configured endpoint is therefore refused if there is a token. Such an address is also refused if it is a URL.
     pub async fn connect_named(address: &str, options: &Options) -> Result<Self, Error> {
         if options.endpoints.iter().any(|given| given == address)
             || (options.token.is_none() && !address.contains("://"))
@@ -187,8 +188,8 @@ impl Client {
     /// The function first asks each endpoint whether it is the node `id`. It then tries to reach that node through an enrolled
     /// endpoint. Without an id, there must be exactly one endpoint.
     ///
-    /// This function never fails over to another node. Otherwise an operator who repeats `leave` while the first node is down
-    /// would remove a second replica from the group.
+    /// This function never fails over to another node. Otherwise an operator who repeats `multiraft group leave` while the first
+    /// node is down would remove a second replica from the group.
     pub async fn connect_to(
         what: &'static str,
         id: Option<u32>,
@@ -249,7 +250,8 @@ impl Client {
 
     /// Returns a client for another node of the cluster, over the same connection.
     ///
-    /// An enrolled node forwards the calls of the Node, Admin and Console services. Any other node serves them itself.
+    /// If the connected node is enrolled, it forwards the calls of the Node, Admin and Console services to `node`. Otherwise the
+    /// connected node serves those calls itself.
     #[must_use]
     pub fn via(&self, node: u32) -> Self {
         let mut client = self.clone();
@@ -262,8 +264,8 @@ impl Client {
         self.bearer.node
     }
 
-    /// Returns a client for a replica of the group, and the group's id. The replica is on this node, or on one that the cluster's
-    /// directory lists.
+    /// Returns a client for a replica of the group, and the group's id. The replica is on the connected node, or on a node that the
+    /// cluster's directory lists for the group.
     pub async fn find_replica(&self, group: &GroupRef) -> Result<(Self, u32), Error> {
         match self.replica_id(group).await {
             Ok(group_id) => Ok((self.clone(), group_id)),
@@ -279,7 +281,7 @@ impl Client {
         InterceptedService::new(self.channel.clone(), self.bearer.clone())
     }
 
-    /// Describes the endpoint, and any node behind it, for error messages.
+    /// Describes the endpoint for error messages, and the node to which the endpoint forwards the calls, if there is one.
     fn location(&self) -> String {
         match self.bearer.node {
             Some(node) => format!("node {node} behind {}", self.endpoint),
@@ -416,7 +418,8 @@ impl Client {
         })
     }
 
-    /// Like [`Self::group_id`], but also resolves the name of a group that the node has left, so that `leave` can be repeated.
+    /// Like [`Self::group_id`], but also resolves the name of a group that the node has left, so that `multiraft group leave` can be
+    /// repeated.
     pub async fn group_id_or_left(&self, group: &GroupRef) -> Result<u32, Error> {
         let found = self.group_id(group).await;
         if let Err(Error::Status { status, .. }) = &found
@@ -471,7 +474,7 @@ impl Client {
     }
 }
 
-/// Returns the id that a node attaches to its error when it is asked by name for a group that it has left.
+/// Returns the group id in an error's metadata. A node attaches that id if a request names a group that the node has left.
 fn left_group_id(refusal: &Status) -> Option<u32> {
     let id = refusal.metadata().get(GROUP_METADATA)?;
     id.to_str().ok()?.parse().ok()

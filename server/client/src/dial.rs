@@ -23,7 +23,8 @@ fn is_below_localhost(host: &str) -> bool {
     parts.is_some_and(|(_, domain)| domain.eq_ignore_ascii_case("localhost"))
 }
 
-/// A connector that falls back to the loopback addresses (RFC 6761 §6.3). A hosts file entry takes precedence.
+/// A connector for subdomains of `localhost`. It uses the loopback addresses if the system's resolver fails (RFC 6761 §6.3), so an
+/// entry in the hosts file takes precedence.
 struct Localhost;
 
 impl Service<Uri> for Localhost {
@@ -40,7 +41,8 @@ impl Service<Uri> for Localhost {
             let is_tls = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
             let resolved = lookup_host((uri.host().unwrap_or_default(), port)).await;
-            // IPv4 comes last: `connect` reports the error of the last address, and some machines have no IPv6.
+            // `connect` reports the error of the last address. IPv4 comes last, because a machine without IPv6 would otherwise report
+            // a misleading error.
             let loopback = [Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()];
             let addresses: Vec<_> = match resolved {
                 Ok(addresses) => addresses.collect(),

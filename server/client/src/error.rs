@@ -1,4 +1,4 @@
-//! Failures of calls and procedures. A call is one gRPC request, and a procedure is an operation that takes several calls.
+//! The errors and warnings of this client library. A call is one gRPC request, and a procedure is an operation that takes several calls.
 
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ pub enum Error {
     /// A certificate or a key cannot be used.
     #[error("connect: {0}")]
     Tls(#[source] StdError),
+    // The connection to the endpoint could not be established.
     #[error("{}", text::connect_failure(endpoint, source))]
     Connect {
         endpoint: String,
@@ -95,7 +96,7 @@ pub enum Warning {
     /// An endpoint was skipped after a failure. This is reported only if no other endpoint has succeeded.
     #[error(transparent)]
     Skipped(Error),
-    // The uniqueness of a group's name, or of its port, could not be checked at one node.
+    // The next two warnings say that one node could not be asked whether another group already has this name, or this port.
     #[error("node {node} does not answer: a group that it alone has may be called {name} too")]
     NameUnchecked { node: u32, name: String },
     #[error("node {node} does not answer: a group that it alone has may have port {port} too")]
@@ -105,9 +106,10 @@ pub enum Warning {
         "{cause}; it keeps trying, and nodes that share an address need `serve --group-port-offset`"
     )]
     PortNotServed { cause: String },
+    // The cluster reports this node as down, so its status was not requested.
     #[error("warning: node {node} is silent: its replicas are not shown")]
     NodeSilent { node: u32 },
-    /// The status request to a node has failed.
+    /// A node was asked for its status, but the request has failed.
     #[error("warning: {0}; its replicas are not shown")]
     NodeUnasked(Error),
     // Adoption enrols a running node in the directory, together with its existing groups.
@@ -119,6 +121,7 @@ pub enum Warning {
     #[doc(hidden)]
     #[error("{0}")]
     Import(String),
+    /// A warning that the exported data may be wrong or incomplete.
     #[doc(hidden)]
     #[error("warning: {0}")]
     Export(&'static str),

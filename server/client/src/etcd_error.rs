@@ -1,6 +1,7 @@
 //! The errors of etcd's API, decoded from a response.
 //!
-//! The protocol identifies an error only by its exact text. This module reads that text, and callers match on the type.
+//! The protocol identifies an error only by its exact text. This module converts that text to an enum, so that callers compare no
+//! strings.
 
 use tonic::Status;
 

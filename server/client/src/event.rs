@@ -1,4 +1,4 @@
-//! Converts a node's event into the parts that are displayed.
+//! Converts an event that a node reports, such as a leader change, into the parts of a line of text for an operator.
 
 use multiraft_proto::node::event::Event as Kind;
 use multiraft_proto::node::{ConnectionInfo, Event};
@@ -6,11 +6,11 @@ use prost_types::Timestamp;
 
 use crate::text::escape;
 
-/// The timestamps of the years 1 to 9999, in seconds. The very first second is excluded, because some writers use it for an
+/// The Unix timestamps of the years 1 to 9999, in seconds. The very first second is excluded, because some senders use it to mean an
 /// unknown time.
 const VALID_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_799..=253_402_300_799;
 
-/// The category of an event, for an operator who watches a cluster.
+/// The category ("tone") of an event, which tells an operator how to regard it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tone {
     /// An operation has succeeded.
@@ -23,7 +23,7 @@ pub enum Tone {
     Quiet,
 }
 
-/// The parts of an event's line.
+/// The parts of the line of text that displays an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventText {
     /// The time in UTC, to the millisecond, or `-` if it is unknown.
@@ -146,14 +146,15 @@ fn index_fields(group: u32, index: u64) -> Vec<(&'static str, String)> {
     vec![("group", group.to_string()), ("index", index.to_string())]
 }
 
+/// Returns the fields of a snapshot transfer. `direction` is `to` or `from`, and becomes the name of the field for `node`.
 fn transfer_fields(
     group: u32,
     index: u64,
-    name: &'static str,
+    direction: &'static str,
     node: u64,
 ) -> Vec<(&'static str, String)> {
     let mut fields = index_fields(group, index);
-    fields.push((name, node.to_string()));
+    fields.push((direction, node.to_string()));
     fields
 }
 

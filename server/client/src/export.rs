@@ -1,4 +1,4 @@
-//! Exports a group to a file in etcd's snapshot format. This module is not part of the public API.
+//! Exports a Raft group's data from a node to a local file in etcd's snapshot format. This module is not part of the public API.
 
 use std::io;
 
@@ -15,7 +15,7 @@ pub const CORRUPT: &str = "multiraft-corrupt";
 /// The metadata key for a replica whose state no quorum has confirmed. In a request, it means that the client accepts such a state.
 /// In a response, it means that the exported state is unconfirmed.
 pub const UNCONFIRMED: &str = "multiraft-unconfirmed";
-/// A snapshot ends with its SHA-256.
+/// The length of the SHA-256 checksum with which a snapshot ends.
 const HASH_BYTES: usize = 32;
 
 /// A failed export. Another endpoint may succeed after a failed call, but not after a failure of the local file.
@@ -26,7 +26,8 @@ pub enum ExportError {
     File(#[from] io::Error),
 }
 
-/// Writes a durable file from the first endpoint that delivers a whole snapshot.
+/// Writes the group's snapshot to a file, and syncs the file. The endpoints are tried in order until one delivers a whole snapshot.
+/// Returns the snapshot's revision, size and checksum as a `Backup`.
 ///
 /// `create` returns a new file for each attempt, and a guard value for its cleanup. The guard of a failed attempt is dropped, and
 /// that of the successful attempt is returned.
@@ -58,6 +59,7 @@ async fn start_stream(
 ) -> Result<Streaming<SnapshotResponse>, Error> {
     let mut request = Request::new(ExportRequest { group_id });
     request.metadata_mut().insert(UNCONFIRMED, 1.into());
+    // Each caveat is a metadata key and its warning. Only the caveats whose key is in the response are kept.
     let mut caveats = vec![
         (
             CORRUPT,
@@ -98,6 +100,7 @@ async fn write_to_file(
     while let Some(part) = next {
         file.write_all(&part.blob).await?;
         backup.revision = part.header.map_or(0, |header| header.revision);
+        // The last part of the stream is the checksum.
         if part.remaining_bytes == 0 && part.blob.len() == HASH_BYTES {
             backup.sha256 = part.blob.to_vec();
         } else {

@@ -2,7 +2,7 @@
 
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-/// The endpoints that remain, and the failures of the earlier ones.
+/// The state of one pass over the endpoints: which endpoints remain, and why the earlier ones have failed.
 pub struct Failover {
     options: Options,
     /// How many endpoints have been tried.
@@ -20,7 +20,7 @@ impl Failover {
         }
     }
 
-    /// Whether an endpoint has not been tried yet.
+    /// Whether any endpoint remains to be tried.
     pub fn has_more(&self) -> bool {
         self.tried < self.options.endpoints.len()
     }
@@ -49,7 +49,8 @@ impl Failover {
         Err(last)
     }
 
-    /// Connects to the next node that has a replica of the group or a route to one, and returns the group's id with it.
+    /// Connects to the next node that has a replica of the group, or that can forward calls to a replica. Returns the client and the
+    /// group's id.
     ///
     /// The returned client has the timeout for long-running calls ([`Client::for_work`]).
     pub async fn connect_to_replica(&mut self, group: &GroupRef) -> Result<(Client, u32), Error> {
@@ -57,7 +58,8 @@ impl Failover {
             let client = self.connect().await?;
             match (client.find_replica(group).await, group) {
                 (Ok((client, group_id)), _) => return Ok((client.for_work(), group_id)),
-                // Use the last node anyway, because the operation's own error will explain the problem better.
+                // No replica was found, but the group's id is known and no endpoint remains. The last node is used anyway, because
+                // the error of the caller's operation will explain the problem better.
                 (Err(_), GroupRef::Id(id)) if !self.has_more() => {
                     return Ok((client.for_work(), id.0));
                 }
@@ -66,10 +68,11 @@ impl Failover {
         }
     }
 
-    /// Gives up on the current endpoint. The failed request must be safe to repeat.
+    /// Gives up on the current endpoint after `failure`, so that the caller can try the next one. The failed request must be safe to
+    /// repeat.
     ///
     /// # Errors
-    /// Returns `failure` if any other node would fail in the same way.
+    /// Returns `failure` if every other node would fail in the same way.
     pub fn skip(&mut self, failure: Error) -> Result<(), Error> {
         if !failure.is_node_specific() {
             return Err(failure);

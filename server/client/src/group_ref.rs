@@ -1,11 +1,11 @@
-//! A reference to a group, by id or by name.
+//! Parses and formats a reference to a Raft group, by id or by name. Commands and requests use it to select one of a node's groups.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::name::check_name;
 use multiraft_proto::admin::GroupStatus;
 use tonic::Status;
 
-/// The metadata key that selects a group by its decimal id or by its name.
+/// The gRPC metadata key that selects a group by its decimal id or by its name.
 pub const GROUP_METADATA: &str = "multiraft-group";
 
 /// A reference to a group, as a user or a client gives it.
@@ -18,7 +18,8 @@ pub enum GroupRef {
 }
 
 impl GroupRef {
-    /// Whether this is the empty name, which lets the node choose the group by certificate, host name or default.
+    /// Whether this is the empty name. The node then chooses the group from the client's certificate or the request's host name, or
+    /// uses its default group.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Name(name) if name.is_empty())
     }

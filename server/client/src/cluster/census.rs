@@ -18,13 +18,14 @@ pub async fn all_statuses(
     options: &Options,
 ) -> Result<(BTreeMap<u32, StatusResponse>, BTreeSet<u32>), Error> {
     // `silent` first collects all known node ids. The ids of the nodes that have responded are removed at the end.
+    // `unqueried` is a queue of (node id, API address) pairs.
     let (mut nodes, mut silent, mut unqueried) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
     if let Some(directory) = Directory::if_any(what, options).await {
         silent.extend(directory.peers().iter().map(|peer| peer.node_id));
         let statuses = directory.statuses(&[]).await?;
         nodes.extend(statuses.into_iter().map(|node| (node.node_id, node)));
     } else {
-        // The node id of an endpoint is not known yet, and 0 stands for that.
+        // The id 0 is a placeholder, because an endpoint's node id is not known yet.
         unqueried.extend(options.endpoints.iter().map(|given| (0, given.clone())));
     }
     while !unqueried.is_empty() {
@@ -33,6 +34,7 @@ pub async fn all_statuses(
             continue;
         }
         let query = async {
+            // `connect_named` refuses a reported address that must not receive the client's token.
             let client = Client::connect_named(&endpoint, options).await?;
             client.status(&[]).await
         };
@@ -48,12 +50,13 @@ pub async fn all_statuses(
                 }
                 nodes.insert(node.node_id, node);
             }
+            // No node has responded, and no address remains to try.
             Err(failure) if nodes.is_empty() && unqueried.is_empty() => return Err(failure),
             Err(failure) => options.warn(Warning::Failed(failure)),
         }
     }
-    // An invitation is a placeholder member for a node that may not have started yet. It counts as silent only if it has an API
-    // address.
+    // An invitation is a placeholder member for a node that may not have started yet. An invitation counts as silent only if some node
+    // reports an API address for it.
     let is_unstarted_invitation = |id| {
         let mut peers = nodes.values().flat_map(|node| &node.peers);
         Invitation::of(id).is_some()

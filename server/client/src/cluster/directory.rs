@@ -56,14 +56,15 @@ impl Directory {
         }
     }
 
-    /// Like [`Self::find`], for an operation that only uses the directory to reach nodes. Any failure silently gives `None`.
+    /// Like [`Self::find`], for an operation that only uses the directory to reach nodes. Returns `None` after any failure, without
+    /// a warning.
     pub async fn if_any(what: &'static str, options: &Options) -> Option<Self> {
         let mut directory = Self::connect_to_first(what, &options.quiet()).await.ok()?;
         directory.options = options.clone();
         Some(directory)
     }
 
-    /// Connects through the first endpoint that responds. A node without a directory ends the search.
+    /// Connects through the first endpoint that responds. If that node has no directory, no further endpoint is tried.
     async fn connect_to_first(what: &'static str, options: &Options) -> Result<Self, Error> {
         let mut failover = Failover::new(options);
         loop {
@@ -96,8 +97,8 @@ impl Directory {
         &self.client
     }
 
-    /// Returns the records of the requested groups, or of all groups. If the directory has no leader, they come from the node's
-    /// copy.
+    /// Returns the records of the requested groups, or of all groups. If the directory has no leader, the records come from the
+    /// connected node's local copy, which may be stale.
     pub async fn list(&self, request: ListGroupsRequest) -> Result<ListGroupsResponse, Error> {
         list(self.what, &self.client, request).await
     }
@@ -118,7 +119,7 @@ impl Directory {
         self.call_long_running(request, DirectoryClient::plan).await
     }
 
-    /// Creates groups, and returns when they serve.
+    /// Creates groups, and returns when they are ready to serve clients.
     pub async fn create_groups(&self, request: CreateGroupsRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::create_groups)
             .await
@@ -130,7 +131,7 @@ impl Directory {
             .await
     }
 
-    /// Deletes a group: it refuses all clients from then on, and its name becomes free.
+    /// Deletes a group. The group refuses all clients from then on, and its name becomes free.
     pub async fn delete_group(&self, request: DeleteGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::delete_group)
             .await
@@ -149,7 +150,7 @@ impl Directory {
             .await
     }
 
-    /// Performs one step of restoring a backup into a new group that replaces no existing one.
+    /// Performs one step of restoring a backup into a new group, without replacing an existing group.
     #[doc(hidden)]
     pub async fn restore_group(&self, request: RestoreGroupRequest) -> Result<Changed, Error> {
         self.call_long_running(request, DirectoryClient::restore_group)
@@ -177,7 +178,7 @@ impl Directory {
             Request<M>,
         ) -> Result<Response<T>, Status>,
     ) -> Result<T, Error> {
-        // `for_work` selects the longer timeout, and `answer` waits for the response until then.
+        // `for_work` selects the longer timeout, and `answer` waits for the response until that timeout expires.
         let client = self.client.clone().for_work();
         let (mut stub, request) = (client.directory(), client.request(message));
         client.answer(self.what, method(&mut stub, request)).await

@@ -22,6 +22,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
     let founder = Client::connect(first, options).await?;
     let founder_id = founder.status(&[]).await?.node_id;
     request.host = host_of(first);
+    // A client of the directory for each further endpoint that is enrolled already.
     let mut directories = Vec::new();
     for endpoint in &options.endpoints[1..] {
         let other = Client::connect(endpoint, options).await?;
@@ -46,7 +47,7 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
             ),
         });
     }
-    // `for_work` selects the longer timeout for slow calls.
+    // `for_work` selects the longer timeout for slow calls, and `answer` waits for the response.
     let founder = founder.for_work();
     let request = founder.request(request);
     founder
@@ -82,7 +83,8 @@ fn host_and_port(host: &str, port: i32) -> String {
 
 /// Prepares nodes to share a group. If one of `nodes` is enrolled, all `members` are enrolled in the same directory.
 ///
-/// An enrolled node refuses peers that are not enrolled, so the group would otherwise wait for them for ever.
+/// An enrolled node refuses peers that are not enrolled, so the group would otherwise wait for them for ever. `what` names the
+/// operation in error messages.
 pub(crate) async fn enrol_together(
     what: &'static str,
     nodes: &[&Client],
@@ -93,10 +95,11 @@ pub(crate) async fn enrol_together(
     for node in nodes {
         match Directory::at(what, node, options).await {
             Ok(directory) => directories.push(directory),
+            // This node runs a release that has no Directory service.
             Err(failure) if failure.code() == Some(Code::Unimplemented) => {
                 outdated_endpoint = Some(node.endpoint());
             }
-            // The operation itself reports a node that is down, or that refuses this client.
+            // The node is not enrolled, is down, or refuses this client. The caller's operation reports the last two cases itself.
             Err(_) => {}
         }
     }
@@ -110,6 +113,7 @@ pub(crate) async fn enrol_together(
             "the node at {enrolled} is enrolled, and the node at {old} is too old for that: upgrade it"
         ));
     }
+    // `survey` is the directory's report of the cluster's state.
     let directory_id_of =
         |directory: &Directory| directory.survey.cluster.map(|cluster| cluster.directory_id);
     if let Some(other) = directories
@@ -143,7 +147,7 @@ pub async fn adopt_for_join(
 }
 
 impl Directory {
-    /// Enrols the members of which this directory has no record.
+    /// Enrols each member that has no record in this directory.
     async fn adopt_missing(&self, members: &[MemberConfig]) -> Result<(), Error> {
         let known: Vec<u32> = self.nodes().map(|record| record.node_id).collect();
         // An invitation is a placeholder member, which has no node to adopt yet.

@@ -10,11 +10,11 @@ use multiraft_proto::cluster::{Changed, RecoverRequest};
 use super::Directory;
 use crate::Error;
 
-/// The effect of a recovery.
+/// The changes that a recovery would make.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct RecoveryPlan {
-    /// The nodes that have to respond.
+    /// The nodes that stay in the cluster. All of them have to respond during the recovery.
     pub survivors: Vec<u32>,
     /// The nodes that will be retired, which removes them from the cluster permanently.
     pub lost: Vec<u32>,
@@ -38,10 +38,11 @@ impl Directory {
                 "the cluster has no node {unknown}: `multiraft node list` shows its nodes"
             )));
         }
+        // `peers` returns all nodes that are not retired.
         let unretired = self.peers().into_iter().map(|peer| peer.node_id);
         let survivors: Vec<u32> = unretired.filter(|node| !lost.contains(node)).collect();
         let cluster = self.survey.cluster.unwrap_or_default();
-        // The generation rises with each recovery, so a code is valid for one recovery only.
+        // `generation` is a counter that rises with each recovery, so a code is valid for one recovery only.
         let plan_inputs = format!(
             "{} {} {survivors:?} {lost:?}",
             cluster.directory_id, cluster.generation
@@ -53,7 +54,7 @@ impl Directory {
         })
     }
 
-    /// Recreates the directory on the connected node, if `confirm` is the plan's code.
+    /// Recreates the directory on the connected node, if `confirm` equals the plan's code.
     pub async fn recover(&self, plan: &RecoveryPlan, confirm: &str) -> Result<Changed, Error> {
         if confirm != plan.code {
             return Err(self.refused(format!(

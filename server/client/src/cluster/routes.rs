@@ -16,8 +16,8 @@ use super::Directory;
 use super::directory::fetch_record;
 use crate::{Client, Error, GroupRef, Options, Warning};
 
-/// Returns a client for a peer. Its calls are forwarded by the node of `directory` if there is one. Otherwise it connects to the
-/// peer's advertised address.
+/// Returns a client for a peer. If `directory` is given, its connected node forwards the client's calls. Otherwise the client
+/// connects to the peer's advertised address.
 pub async fn reach(
     directory: Option<&Directory>,
     peer: &PeerStatus,
@@ -52,7 +52,8 @@ pub(crate) async fn find_replica_via(
 
 /// Returns the nodes that have a replica of a group, or are getting one.
 fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
-    // `to` is 0 if the move adds no replica.
+    // A move is a change of the group's voters that is in progress. `to` is the node that the move adds, or 0 if it adds none.
+    // `nodes` lists the voters with data, and `other_members` the learners and the witnesses (voters without data).
     let move_target = group.r#move.map(|step| step.to).filter(|node| *node != 0);
     group
         .nodes
@@ -63,13 +64,13 @@ fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
 }
 
 impl Directory {
-    /// Returns the records of all nodes, as of the last status request ([`Self::survey`]).
+    /// Returns the records of all nodes from [`Self::survey`], the directory's most recently fetched report of the cluster's state.
     #[doc(hidden)]
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
         self.survey.nodes.iter().flat_map(|node| &node.record)
     }
 
-    /// Returns all nodes that are not retired. `connected` is false for a node that is known to be down.
+    /// Returns all nodes that are not retired (permanently removed). `connected` is false for a node that is known to be down.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let peers = self.survey.nodes.iter().filter_map(|node| {
             let record = node
@@ -87,8 +88,8 @@ impl Directory {
         peers.collect()
     }
 
-    /// Returns the status of the nodes that host these groups, or of all nodes if none is given. Each node that does not respond
-    /// causes a warning.
+    /// Returns the status of the nodes that host these groups, or of all nodes if `groups` is empty. Each node that does not
+    /// respond causes a warning.
     pub async fn statuses(&self, groups: &[GroupRef]) -> Result<Vec<StatusResponse>, Error> {
         let mut groups_by_node: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         if !groups.is_empty() {
@@ -109,6 +110,7 @@ impl Directory {
         } in self.peers()
         {
             let ids = groups_by_node.remove(&node);
+            // A node is skipped if it hosts none of the requested groups.
             if ids.is_none() && !groups.is_empty() {
                 continue;
             }
@@ -130,8 +132,8 @@ impl Directory {
     }
 }
 
-/// Returns a node's status for these groups. A missing replica is no error, because a record may list a node whose replica has
-/// just been removed or not been created yet.
+/// Returns a node's status for these groups. A missing replica is not an error, because a record may list a node whose replica
+/// has just been removed or has not been created yet.
 async fn status_of(node: Client, ids: Vec<u32>) -> Result<StatusResponse, Error> {
     let groups: Vec<GroupRef> = ids.iter().map(|id| (*id).into()).collect();
     match node.status(&groups).await {

@@ -3,6 +3,8 @@
 //! The *directory* is the Raft group that stores the records of a cluster's nodes and groups. Its *planner* decides which replicas
 //! move. Each poll fetches a *survey*, the directory's report of the cluster's state. `survey.leader` is 0 if no leader is known.
 //!
+//! A *move* adds, removes or replaces one voter of a group. An *obstacle* is the reason why the planner finds no move for a group.
+//!
 //! An *import* uploads data into a new group on one node, and then waits until the planner has added the other voters.
 
 use std::collections::BTreeSet;
@@ -25,8 +27,8 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a wait continues without progress while the planner reports an obstacle. Some obstacles end by themselves, such as a
 /// node that has not reported yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an import waits for an unusable node. The import's own writes can stall a disk, and a failure discards the whole
-/// upload.
+/// How long an import waits for a node that is down, full or not active. The timeout is long, because the import's own writes can
+/// stall a disk, and because a failure discards the whole upload.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the directory may be unreachable, or the planner idle without a reported obstacle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,6 +45,7 @@ enum OnFailure {
 }
 
 impl OnFailure {
+    /// Returns the text that an error message appends to say that the request is kept.
     fn suffix(self) -> &'static str {
         match self {
             Self::KeepRequest => ", and the request stays in force",
@@ -66,12 +69,12 @@ pub struct Progress {
     pub left: usize,
     /// The moves of those replicas that are in progress.
     pub moves: Vec<MoveState>,
-    /// The groups among them for which the planner finds no move.
+    /// The groups of those replicas for which the planner finds no move.
     pub blocked: Vec<Blocked>,
 }
 
 impl Directory {
-    /// Waits until a node is retired, and no group has it as a member.
+    /// Waits until a node is retired (permanently removed from the cluster), and no group has it as a member.
     pub async fn wait_until_retired(
         &mut self,
         node: u32,
@@ -92,7 +95,8 @@ impl Directory {
             // A node's "wish" is the state that the operator has requested for it.
             match record.wish() {
                 Wish::Retired if state.replicas == 0 => Ok(Break(record)),
-                // Only a leader's response counts, because a node's own copy of the records may be stale.
+                // The retirement was cancelled. This is certain only if the directory has a leader, because the response otherwise
+                // comes from the node's own copy of the records, which may be stale.
                 Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
                     .incomplete(format!(
                         "node {node} is not leaving any more: another command has changed that"
@@ -105,7 +109,7 @@ impl Directory {
         self.wait(poll, on_progress, OnFailure::KeepRequest).await
     }
 
-    /// Waits until a group has the voters that were requested for it.
+    /// Waits until a group's voters are the nodes in `destination`, which the caller has already requested from the directory.
     pub async fn wait_until_moved(
         &mut self,
         group_id: u32,
@@ -115,11 +119,12 @@ impl Directory {
         let poll = async |directory: &Self| {
             let (record, _) = directory.group(&group_id.into()).await?;
             let voters: BTreeSet<u32> = record.nodes.iter().copied().collect();
+            // One move can both add and remove a voter, so the larger of the two differences is the number of moves that remain.
             let left = destination
                 .difference(&voters)
                 .count()
                 .max(voters.difference(destination).count());
-            // The first element is whether the record still has the requested destination.
+            // The tuple's first element is false if the directory has dropped or replaced the requested destination.
             match (record.destination.iter().eq(destination), left) {
                 (_, 0) if record.r#move.is_none() => Ok(Break(record)),
                 (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
@@ -132,7 +137,7 @@ impl Directory {
         self.wait(poll, on_progress, OnFailure::KeepRequest).await
     }
 
-    /// Returns the number of voters that an imported group needs before it serves.
+    /// Returns the number of voters that an imported group needs before it serves. `voters` is the number that it should have.
     pub(crate) fn import_quorum(&self, voters: u32) -> usize {
         let active = self.nodes().filter(|it| it.wish() == Wish::Active);
         import_quorum(voters, active.count())
@@ -153,22 +158,23 @@ impl Directory {
             let has_all_usable = usable_nodes(directory)
                 .iter()
                 .all(|it| record.nodes.contains(it));
+            // Fewer voters than requested suffice if they form a quorum, and the planner cannot add another voter.
             let is_enough = record.nodes.len() >= directory.import_quorum(record.voters)
                 && (has_all_usable || !progress.blocked.is_empty());
             match record.state() {
                 State::Active if left == 0 || is_enough => Ok(Break(())),
                 State::Creating | State::Active => Ok(Continue(progress)),
                 State::Deleted | State::Purged => {
-                    let left = format!("another command has deleted group {group_id}");
-                    Err(directory.incomplete(left))
+                    let message = format!("another command has deleted group {group_id}");
+                    Err(directory.incomplete(message))
                 }
             }
         };
         self.wait(poll, on_progress, OnFailure::UndoRequest).await
     }
 
-    /// Returns an error once a node has stayed unusable for [`IMPORT_TIMEOUT`]. The caller races this against its import,
-    /// because a call to a node whose disk hangs would never end.
+    /// Returns an error once a node has stayed unusable for [`IMPORT_TIMEOUT`]. The caller runs this concurrently with its
+    /// import, because a call to a node whose disk hangs would never end.
     pub(crate) async fn wait_for_failure(&mut self, node: u32) -> Error {
         let cause = format!("node {node} has failed, has a full disk, or is no longer active");
         let mut unusable_since = None;
@@ -206,7 +212,8 @@ impl Directory {
         }
     }
 
-    /// Returns the progress with the moves and blocked groups that `is_relevant` selects by group id and move.
+    /// Builds a `Progress` with `left` remaining replicas. It includes the survey's moves and blocked groups for which
+    /// `is_relevant(group_id, move)` is true.
     fn progress(&self, left: usize, is_relevant: impl Fn(u32, Option<Move>) -> bool) -> Progress {
         let (mut moves, mut blocked) = (self.survey.moves.clone(), self.survey.blocked.clone());
         moves.retain(|step| is_relevant(step.group_id, step.r#move));
@@ -218,14 +225,14 @@ impl Directory {
         }
     }
 
-    /// Calls `poll` on a fresh survey until it returns a result. Fails if the planner makes no progress for too long.
+    /// Calls `poll` after each fresh survey, until `poll` returns `Break`. Fails if the planner makes no progress for too long.
     async fn wait<T>(
         &mut self,
         poll: impl AsyncFn(&Self) -> Result<ControlFlow<T, Progress>, Error>,
         mut on_progress: impl FnMut(&Progress),
         on_failure: OnFailure,
     ) -> Result<T, Error> {
-        let (mut last_progress_at, mut left) = (Instant::now(), None);
+        let (mut last_progress_at, mut previous_left) = (Instant::now(), None);
         loop {
             let polled = match self.refresh().await {
                 Ok(()) => poll(self).await,
@@ -238,7 +245,8 @@ impl Directory {
                     // The number of concurrent moves is limited, so the remaining replicas may be queued behind other moves.
                     let is_queued =
                         self.survey.move_count > 0 && progress.blocked.len() < progress.left;
-                    if left.replace(progress.left) != Some(progress.left)
+                    // The wait makes progress if the remaining count has changed, or if a relevant move is running or queued.
+                    if previous_left.replace(progress.left) != Some(progress.left)
                         || !progress.moves.is_empty()
                         || is_queued
                     {
@@ -255,13 +263,14 @@ impl Directory {
         }
     }
 
-    /// Fetches the cluster's status again. Switches to another endpoint if the node is unreachable or knows no leader.
+    /// Fetches a new survey. Switches to another endpoint if the node is unreachable or knows no leader.
     async fn refresh(&mut self) -> Result<(), Error> {
         let refreshed = Self::at(self.what, &self.client, &self.options).await.ok();
         if let Some(refreshed) = refreshed.filter(|refreshed| refreshed.survey.leader != 0) {
             *self = refreshed;
             return Ok(());
         }
+        // The endpoints are rotated, so that the search starts after the current endpoint. `quiet` suppresses warnings.
         let mut options = self.options.quiet();
         let index = options
             .endpoints

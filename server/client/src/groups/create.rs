@@ -1,4 +1,4 @@
-//! Creates a group by bootstrapping it on each of its nodes.
+//! Creates a Raft group by bootstrapping it (starting it with its initial members) on each of its nodes.
 //!
 //! A `Target` is a connection to one of those nodes, with its status. The API calls a voter `Member`, and a learner `Observer`.
 
@@ -65,7 +65,7 @@ pub async fn create(
         GroupRef::Name(name) if is_new => {
             start_named_group(&mut targets, &group, name, options).await?;
         }
-        // No rollback is needed here, because a repeated call uses the same id.
+        // The id was given, or belongs to an existing group. A repeated call therefore uses the same id, and a failure needs no rollback.
         GroupRef::Id(_) | GroupRef::Name(_) => {
             for target in &targets {
                 bootstrap(target, &group).await?;
@@ -135,7 +135,8 @@ fn has_data(replica: Option<&GroupStatus>) -> bool {
     replica.is_some_and(|replica| replica.commit_index > 0)
 }
 
-/// Whether the call would give the group a majority of empty voters, which can elect a leader by themselves.
+/// Whether bootstrapping the `targets` would give the group a majority of voters with empty logs, which can elect a leader by
+/// themselves. A witness, which votes but stores no data, counts as a voter.
 fn bootstraps_empty_majority(targets: &[Target], group: &GroupConfig) -> bool {
     let voters = group
         .members
@@ -151,12 +152,14 @@ fn bootstraps_empty_majority(targets: &[Target], group: &GroupConfig) -> bool {
                 .is_none_or(|replica| replica.last_index == 0)
         })
     };
+    // If every target has a replica already, bootstrapping starts no new replica, and is harmless.
     targets
         .iter()
         .any(|target| target.replica(group.group_id).is_none())
         && 2 * voters.clone().filter(is_empty).count() > voters.count()
 }
 
+/// Asks one node to start its replica of the group.
 async fn bootstrap(target: &Target, group: &GroupConfig) -> Result<(), Error> {
     let mut node = target.client.node();
     let request = target.client.request(BootstrapRequest {
@@ -167,15 +170,15 @@ async fn bootstrap(target: &Target, group: &GroupConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Starts a group with a newly drawn random id, and names it. A failed start is rolled back, because a repeated call would draw
-/// another id.
+/// Starts a group that has a new random id, and names it. A failed start is rolled back, because a repeated call would choose another
+/// id and leave this group behind.
 async fn start_named_group(
     targets: &mut [Target],
     group: &GroupConfig,
     name: &str,
     options: &Options,
 ) -> Result<(), Error> {
-    // The first target must be a voter with data, because it names the group or rolls it back.
+    // The first target must be a voter that stores data, because the requests that name the group or roll it back go to that target.
     let is_voter = |target: &Target| {
         group
             .members
@@ -196,7 +199,7 @@ async fn start_named_group(
     if refusal.code() == Some(Code::AlreadyExists) {
         return Err(roll_back(targets, group, refusal, options).await);
     }
-    // The outcome is unknown. The group is kept, because it may still get its name, and clients would then use it.
+    // The outcome of the naming request is unknown. The group is kept, because it may still get its name, and clients would then use it.
     options.warn(Warning::Failed(refusal));
     let id = group.group_id;
     Err(Error::Incomplete {
@@ -207,7 +210,9 @@ async fn start_named_group(
     })
 }
 
-/// Chooses the members from the endpoints and their peers. Afterwards, `targets` holds exactly the chosen nodes.
+/// Chooses the members from the endpoints and their peers. A non-empty `nodes` restricts the choice to those node ids.
+///
+/// Afterwards, `targets` holds exactly the chosen nodes.
 async fn choose_members(
     targets: &mut Vec<Target>,
     nodes: &[u32],
@@ -228,7 +233,7 @@ async fn choose_members(
         .as_ref()
         .map_or_else(|| peers.collect(), Directory::peers)
     {
-        // An automatic choice skips the nodes that the directory knows to be down.
+        // An automatic choice (with an empty `nodes`) skips the nodes that the directory knows to be down.
         let is_chosen =
             is_wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
         if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {
@@ -266,7 +271,7 @@ fn id_for_name(
         members.iter().map(|member| member.node_id).collect()
     };
     match existing {
-        // This is a repetition of an earlier call.
+        // An earlier call has already created this group.
         Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
         Some(group) => Err(name_taken_error(name, &group.members)),
         None => Ok(random_unused_id(

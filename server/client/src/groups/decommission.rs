@@ -1,4 +1,4 @@
-//! Removes a node from all its groups.
+//! Decommissions a node: removes it, as the "leaving" node, from all Raft groups of which it is a member.
 //!
 //! The operator may delete the node's data next, so the result says whether a group may have been missed.
 //!
@@ -18,7 +18,7 @@ pub struct Decommissioned {
     node: u32,
     /// The number of groups from which the node was removed.
     pub removed: usize,
-    /// The number of groups that are known to still have it.
+    /// The number of groups that are known to still have the node as a member.
     left: usize,
     /// The nodes that could not be asked.
     silent: Vec<String>,
@@ -35,7 +35,8 @@ pub async fn decommission(
     ask_peers(&mut survey, node, options).await;
     let (mut removed, mut left) = (0, 0);
     for (group_id, (index, replica)) in replicas_to_ask(node, &survey.statuses) {
-        // Only the leaving node has reported this group. The removal would wait a minute for a quorum, and fail.
+        // The group is skipped if it has other members, but only the leaving node has reported it. The removal would wait a minute for
+        // a quorum, and fail. The removal is still attempted if the operator has given the leaving node as an endpoint.
         if !is_among_endpoints
             && survey.statuses[index].node_id == node
             && replica.members.len() > 1
@@ -65,12 +66,13 @@ pub async fn decommission(
 
 /// Adds the status of the responding nodes' peers to `survey`, then that of their peers, and so on.
 ///
-/// A peer that cannot be asked counts as silent, unless it is the leaving node and is down.
+/// A peer whose status cannot be fetched is added to `survey.silent`, unless that peer is the leaving node and is down.
 #[doc(hidden)]
 pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = survey.silent.iter().cloned().collect();
     // The peers whose advertised address was rejected: the token must not be sent there, or a different node responds there.
     let mut refused_peers = BTreeSet::new();
+    // Each advertised address is tried once: `insert` returns false for an address that is already in `tried`.
     while let Some(peer) = unsurveyed_peers(&survey.statuses)
         .find(|peer| !peer.api_address.is_empty() && tried.insert(peer.api_address.clone()))
     {
@@ -85,11 +87,12 @@ pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
                 options.warn(Warning::Failed(failure));
             }
             Err(failure) if peer.node_id != leaving => options.warn(Warning::Failed(failure)),
-            // The leaving node may well be down.
+            // The leaving node is often down, so its failure causes no warning.
             Err(_) => {}
         }
     }
-    // An endpoint that has not responded already fails the command. Its node id is unknown, so it would be listed again as a peer.
+    // A silent endpoint is enough to make the command fail. The missing peers are then not added, because the endpoint's node id is
+    // unknown, and its node would be listed a second time as a peer.
     if !survey.silent.is_empty() {
         return;
     }
@@ -134,7 +137,7 @@ async fn fetch_peer_status(
 /// Returns the groups that have `node` as a member. Each comes with a replica to ask, and the index of that replica's node in
 /// `statuses`.
 ///
-/// Another member is preferred to the node itself.
+/// A replica on another node is preferred to the replica on `node`. The second preference is a replica that lists `node` as a member.
 fn replicas_to_ask(node: u32, statuses: &[StatusResponse]) -> BTreeMap<u32, (usize, &GroupStatus)> {
     let mut replicas_by_group: BTreeMap<u32, Vec<_>> = BTreeMap::new();
     for (index, status) in statuses.iter().enumerate() {
