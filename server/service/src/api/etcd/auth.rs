@@ -1,6 +1,7 @@
 //! `etcdserverpb.Auth`: users, roles and permissions.
 //!
-//! The state machine holds the rules ([`multiraft_kv::auth`]). This service hashes each password before it is proposed.
+//! Each group's state machine holds these *access rules* ([`multiraft_kv::auth`]). This service hashes each password before it
+//! proposes the change that contains the password.
 //!
 //! The service reaches groups through the [`Gate`], which routes each request to its group and enforces the limits.
 
@@ -44,8 +45,8 @@ impl<B: Backend> AuthService<B> {
         Self { gate }
     }
 
-    /// Runs `work`, which hashes one password, on a blocking thread. Hashing is expensive, so both the group and the node limit it.
-    /// The work keeps its permits until it ends, even if the client disconnects.
+    /// Runs `work`, which hashes one password, on a blocking thread. Hashing is expensive, so the number of concurrent hashes is
+    /// limited for each group and for the node. The work keeps both permits until it ends, even if the client disconnects.
     async fn run_hashing<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -53,8 +54,8 @@ impl<B: Backend> AuthService<B> {
     ) -> Result<T, Status> {
         let limit = &self.gate.admission.password_hashes;
         let group_permit = limit.group.take(group).await;
-        // Each group (tenant) has a token bucket with a separate rate limit for each kind of work (lane). Wait for it first, so
-        // that a throttled group holds none of the permits that all groups share.
+        // Each group (tenant) has a token bucket with a separate rate limit for each kind of work (lane). The rate limit is
+        // awaited before the node's permit, so that a throttled group holds none of the permits that all groups share.
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await;
         let node_permit = limit.node.take(()).await;
         // `ask_in` runs the closure on a blocking thread, and charges its time to the group's rate limit for passwords.
@@ -67,7 +68,8 @@ impl<B: Backend> AuthService<B> {
         hashing.await
     }
 
-    /// Hashes a new password. Only the root user of a group on this node may enter the queue for hashing.
+    /// Hashes a new password. The caller must be the user `root` of a group on this node, so that other clients cannot occupy the
+    /// queue for hashing.
     async fn hash<T: Sync>(
         &self,
         request: &Request<T>,
@@ -78,7 +80,8 @@ impl<B: Backend> AuthService<B> {
         // A read barrier waits until this replica is up to date, so the permission check sees the latest rules.
         self.gate.barrier(group, LINEARIZABLE).await?;
         self.gate.check(group, &credentials, Need::Root).await?;
-        // `member` is set if the node runs as an etcd member, which can configure the hash cost. Zero selects the default cost.
+        // `member()` is set if the node replaces an etcd member, and serves only one group. Only such a node has a setting for the
+        // hash cost. Zero selects the default cost.
         let hash_cost = self
             .gate
             .mode()
@@ -90,7 +93,7 @@ impl<B: Backend> AuthService<B> {
         self.run_hashing(group, hash).await
     }
 
-    /// Proposes a change of the access rules to the group.
+    /// Proposes a change of the access rules to the request's group. `A` is the response message of that change.
     async fn change<T, A: Answer>(
         &self,
         request: Request<T>,
@@ -169,13 +172,13 @@ impl<B: Backend> Auth for AuthService<B> {
         let AuthenticateRequest { name, password } = request.into_inner();
         if !self.gate.mode().takes_passwords() {
             // This node does not accept passwords. The error depends on whether the group has authentication enabled.
-            // After `NotEnabled`, a client continues without a token.
-            let rules = self.gate.ask(group, move |machine| {
+            // A client that gets `NotEnabled` continues without a token.
+            let query = self.gate.ask(group, move |machine| {
                 machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
                     Ok(rules.is_enabled())
                 })
             });
-            let (_, is_enabled) = rules.await?;
+            let (_, is_enabled) = query.await?;
             let refusal = if is_enabled {
                 AuthRefusal::AuthFailed
             } else {
@@ -183,7 +186,8 @@ impl<B: Backend> Auth for AuthService<B> {
             };
             return Err(refused(Refusal::Auth(refusal)));
         }
-        // A group that was restored from an etcd snapshot has a blank key for signing tokens. It first needs a random one.
+        // A group that was restored from an etcd snapshot has a blank key for signing tokens. That key is replaced with a random
+        // key before the first token is issued.
         if self.gate.mode().member().is_some() {
             self.gate.replace_blank_key(read_index).await?;
         }
@@ -219,7 +223,7 @@ impl<B: Backend> Auth for AuthService<B> {
             rules.user_roles(caller, &request.name)
         });
         let (group, header, roles) = roles.await?;
-        // `answers` is the memory budget for responses. It applies to each response whose size has no fixed limit.
+        // `answers()` is the memory budget for unread responses. It applies to each response whose size has no fixed limit.
         self.gate
             .answers()
             .reply(group, AuthUserGetResponse { header, roles })

@@ -1,10 +1,10 @@
 //! `etcdserverpb.Cluster`: lists and changes the members of a group.
 //!
-//! A node either replaces an etcd member and serves one group, or hosts many groups. In the first case, `mode().member()` returns
-//! its etcd settings.
+//! A node runs in one of two modes. As an *etcd member*, it replaces a member of an etcd cluster and serves one group, and
+//! `mode().member()` returns its etcd settings. As a *host*, it serves many groups.
 //!
 //! As in etcd, a member is added before its process starts. Such an *unstarted* member is stored as a learner. Its node id encodes
-//! whether it becomes a voter once it runs ([`Invitation`]).
+//! whether the member becomes a voter once it runs ([`Invitation`]).
 
 mod reach;
 
@@ -48,6 +48,7 @@ const NOT_IN_SYNC: &str =
 pub struct ClusterService<B> {
     /// The handle that checks a caller's permissions, and gives access to each group's log and state.
     pub(crate) gate: Gate<B>,
+    /// The node's administrative operations, which perform the membership changes.
     pub(crate) operations: Arc<Operations>,
 }
 
@@ -82,10 +83,12 @@ impl<B: Backend> ClusterService<B> {
         request: &Request<T>,
         authority: Option<&str>,
     ) -> Result<GroupSelection, Status> {
+        // The request has arrived on a port that serves only one group.
         if let Some(DedicatedPort(group)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
         }
+        // An etcd member has only one group, so every address selects that group.
         if self.gate.mode().sole_group().is_some() {
             return Ok(GroupSelection::Explicit);
         }
@@ -103,7 +106,7 @@ impl<B: Backend> ClusterService<B> {
             });
         }
         if request.metadata().contains_key(GROUP_METADATA)
-            // The client's certificate is restricted to one group.
+            // `certified` returns a group if the client's certificate is restricted to that group.
             || self.gate.certified(request.extensions())?.is_some()
         {
             return Ok(GroupSelection::Explicit);
@@ -159,8 +162,8 @@ impl<B: Backend> ClusterService<B> {
         members.map(to_etcd_member).collect()
     }
 
-    /// Returns the peer URLs that an etcd member advertises, if they include its stored address. Otherwise returns the stored
-    /// address with this node's scheme.
+    /// Returns the peer URLs that `node` advertises, if they include `stored`, its address in the group's membership. Otherwise
+    /// returns `stored` with the scheme that this node uses for its peers.
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
         let etcd_member = self.gate.mode().member();
         let advertised = match etcd_member {
@@ -176,6 +179,8 @@ impl<B: Backend> ClusterService<B> {
         {
             return advertised.to_vec();
         }
+        // The scheme is `https` if this node has a certificate for peers. On an etcd member with configured peer listeners, at
+        // least one listener must also use TLS.
         let ports = etcd_member
             .map(|etcd_member| &etcd_member.peer_ports)
             .filter(|ports| !ports.listeners.is_empty());
@@ -186,7 +191,7 @@ impl<B: Backend> ClusterService<B> {
 
     /// Parses peer URLs, checks that no other member uses them, and returns the address to store.
     ///
-    /// Only a node that runs as an etcd member accepts several URLs. It stores the first.
+    /// Only a node that runs as an etcd member accepts several URLs. Only the first URL is stored.
     fn parse_unused_peer_urls(
         &self,
         group: GroupId,
@@ -251,7 +256,8 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Refuses to promote a voter or an unstarted member. The errors are etcd's, whose clients retry until a learner has caught up.
+    /// Refuses to promote a voter or an unstarted member. The error texts are etcd's, because etcd's clients retry
+    /// until a learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
@@ -298,7 +304,7 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();
         let address = self.parse_unused_peer_urls(group, &request.peer_ur_ls, None)?;
-        // In the Node API, a learner is called an observer, and a voter a member.
+        // `Role` comes from the node's own API, which calls a learner an observer, and a voter a member.
         let role = if request.is_learner {
             Role::Observer
         } else {

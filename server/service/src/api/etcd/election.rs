@@ -27,7 +27,7 @@ use crate::groups::gate::Gate;
 /// etcd's `Election` service.
 #[derive(Debug, Clone)]
 pub struct ElectionService<B> {
-    /// The path to each group's log and state.
+    /// Gives access to each group's log and state.
     gate: Gate<B>,
 }
 
@@ -37,7 +37,7 @@ impl<B: Backend> ElectionService<B> {
         Self { gate }
     }
 
-    /// Returns the response stream of `Observe`.
+    /// Returns the response stream of `Observe`, which reports each leader of the election.
     pub(super) async fn stream_leaders(
         &self,
         request: Request<LeaderRequest>,
@@ -123,7 +123,7 @@ impl<B: Backend> Election for ElectionService<B> {
     }
 }
 
-/// Sends each new leader, and each value that it proclaims, until the client disconnects.
+/// Sends each new leader, and each value that the leader proclaims, until the client disconnects.
 async fn observe<B: Backend>(
     gate: Gate<B>,
     binding: &Binding<B>,
@@ -138,14 +138,15 @@ async fn observe<B: Backend>(
         revisions.mark_unchanged();
         let (header, first_entry) = queue.first().await?;
         binding.check()?;
-        // The key is kept during the wait below. It is copied, because the original would keep the value's buffer alive too.
+        // The wait below needs the leader's key and modification revision. The key is copied, because the original would keep the
+        // value's buffer alive too.
         let leader_version = first_entry
             .as_ref()
             .map(|kv| queue.copy_key(&kv.key).map(|key| (key, kv.mod_revision)))
             .transpose()?;
         if let Some(kv) = first_entry.filter(|kv| kv.mod_revision != last_sent_revision) {
             last_sent_revision = kv.mod_revision;
-            // Reserves the response's memory until the client has read it.
+            // The response's memory stays reserved until the client has read the response.
             let reservation = gate.answers().hold(group, kv.encoded_len())?;
             let response = LeaderResponse {
                 header: Some(header),
@@ -161,7 +162,7 @@ async fn observe<B: Backend>(
 
 /// Returns the election's name and the queue entry that a leader key describes.
 fn entry_of(leader: Option<LeaderKey>) -> Result<(bytes::Bytes, QueueEntry), Status> {
-    let missing = || Status::unknown("\"leader\" field must be provided"); // etcd has no code for it
+    let missing = || Status::unknown("\"leader\" field must be provided"); // etcd sets no status code for this error
     let leader = leader.ok_or_else(missing)?;
     let entry = QueueEntry {
         key: leader.key,

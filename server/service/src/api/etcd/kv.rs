@@ -53,7 +53,7 @@ impl<B: Backend> KvService<B> {
         Ok((Self { gate }, group, credentials))
     }
 
-    /// Returns the response stream of `RangeStream`.
+    /// Returns the response stream of `RangeStream`, which sends the result of a range read in several parts.
     pub(super) async fn stream_range(
         &self,
         request: Request<RangeRequest>,
@@ -82,6 +82,7 @@ impl<B: Backend> KvService<B> {
         }))
     }
 
+    /// Validates and runs a range read. Returns the response with its reservation in the memory budget.
     async fn read(
         &self,
         group: GroupId,
@@ -96,7 +97,7 @@ impl<B: Backend> KvService<B> {
 
     /// Reads a range part by part, as fast as the client takes the parts.
     ///
-    /// `final_part` holds the range's revision and count. It is sent with the last keys.
+    /// `final_part` holds the range's revision and count, which are sent with the last keys.
     async fn read_parts(
         self,
         group: GroupId,
@@ -107,12 +108,14 @@ impl<B: Backend> KvService<B> {
     ) -> Result<(), Status> {
         // `more` is true if a limit is set, and the range has more keys than that.
         final_part.more = (1..final_part.count).contains(&request.limit);
+        // All parts are read at one revision. If the client names none, the revision of the count is used.
         if request.revision <= 0 {
             request.revision = final_part.header.unwrap_or_default().revision;
         }
         loop {
             let bytes = request.encoded_len();
-            // `ticket` waits for the group's rate limit. The permit names the request's queue (lane), and records its cost.
+            // `ticket` waits for the group's rate limit. The permit records the request's cost, and names its lane: the queue for
+            // this kind of work.
             let mut permit = self
                 .gate
                 .ticket(group, &credentials, Kind::Scan, bytes)
@@ -219,7 +222,8 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
-        // The request's trace has the stages of a write. A read skips `Log` and `Apply`, so they end with the preceding stage.
+        // `stamp` records the end of stages in the request's trace, which has the stages of a write. A read skips `Log` and
+        // `Apply`, so each of these two ends together with the stage before it.
         permit.stamp(&[Stage::Admission, Stage::Log]);
         let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
@@ -228,14 +232,15 @@ impl<B: Backend> KvService<B> {
         Ok(read_index)
     }
 
-    /// Proposes a write, and reserves memory for its response.
+    /// Proposes a write, and reserves memory for its response, which has the type `A`.
     async fn write<A: Answer>(
         &self,
         group: GroupId,
         credentials: &Credentials,
         request: command::Request,
     ) -> Reply<A> {
-        // A response with values can be large. Check the memory budget now, because the write cannot be undone afterwards.
+        // Any response may be large, except that of a put without `prev_kv`. The memory budget is checked before the proposal,
+        // because the write cannot be undone afterwards.
         if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
             self.gate.answers().check_reserve(group)?;
         }
@@ -263,7 +268,8 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // Refuse a transaction that would visit too many keys. `reach` lists its key ranges, and `work` checks their size.
+        // Refuse a transaction that would visit too many keys. `reach` lists the transaction's key ranges, and `work` fails if
+        // they are too large.
         if let Some(reach) = self
             .gate
             .backend()
@@ -278,7 +284,7 @@ impl<B: Backend> KvService<B> {
             group,
             credentials,
             move |machine, credentials, should_continue| {
-                // Evaluates the transaction without the log.
+                // `consult` evaluates the transaction without the log.
                 machine.consult(group, read_index, credentials, &request, should_continue)
             },
         );
@@ -292,7 +298,8 @@ impl<B: Backend> KvService<B> {
     }
 }
 
-/// Runs a read as the client requested it. A serializable read of a future revision is repeated as a linearizable read.
+/// Runs `read` with the consistency that the client requested. A serializable read of a future revision is repeated as a
+/// linearizable read.
 ///
 /// The client may have learnt that revision from another node, so this node must catch up first. Otherwise:
 /// 1. a transaction of etcd's client library reads its first key at one node;
@@ -306,7 +313,8 @@ async fn with_linearizable_retry<T, F: Future<Output = Result<T, Status>>>(
         Err(future_revision_error)
             if is_serializable && has_cause(&future_revision_error, &Refusal::FutureRevision) =>
         {
-            read(LINEARIZABLE).await.map_err(|_| future_revision_error) // for example, without a quorum
+            // If the retry fails, for example without a quorum, the client gets the first error.
+            read(LINEARIZABLE).await.map_err(|_| future_revision_error)
         }
         result => result,
     }
@@ -368,7 +376,8 @@ impl<B: Backend> Kv for KvService<B> {
             .await
     }
 
-    /// Reads below the revision are refused once this returns. The space is freed a little later, even with `physical`.
+    /// Compacts the history. Reads below the compaction revision are refused once this call returns. The space is freed a little
+    /// later, even if the request sets `physical`.
     async fn compact(&self, request: Request<CompactionRequest>) -> Reply<CompactionResponse> {
         let (service, group, credentials) = self.enter(&request)?;
         let request = command::Request::Compact(request.into_inner());

@@ -1,12 +1,12 @@
 //! `etcdserverpb.Lease`: leases, whose keys are deleted when the owner stops renewing them.
 //!
 //! Only the leader measures a lease's age, so the TTL in a response must not promise more than the leader will grant:
-//! - `TimeToLive` returns the remaining time by the leader's clock, rounded down. A follower asks the leader, which adds about
-//!   5 ms for a sequential client.
+//! - `TimeToLive` returns the remaining time by the leader's clock, rounded down. A follower asks the leader. That query adds
+//!   about 5 ms for a client that sends one request at a time.
 //! - A renewal returns the full TTL if it completes within 0.4 s. The time beyond that is rounded up to whole seconds, and
 //!   subtracted from the TTL. If no time is left, the node renews the lease again.
 //!
-//! Requests reach a group's log and state through the [`Gate`]. Its `enter` returns the request's group and credentials.
+//! Requests reach a group's log and state through the [`Gate`]. `Gate::enter` returns the request's group and credentials.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ use crate::groups::status::refused;
 
 mod keep_alive;
 
-/// The minimum TTL of a lease, in seconds. An election may take this long.
+/// The minimum TTL of a lease, in seconds. A Raft election, during which no lease can be renewed, may take this long.
 const MIN_SECONDS: i64 = 2;
-/// The TTL of the implicit lease for a lock or an election whose client names none, as in etcd.
+/// The TTL of the lease that is granted when a client requests a lock, or campaigns in an election, without a lease, as in etcd.
 const SESSION_SECONDS: i64 = 60;
 /// Upper bound for the keep-alive responses that one client has not read yet.
 const MAX_QUEUED_RESPONSES: usize = 64;
@@ -120,7 +120,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (responses, stream) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let gate = self.gate.clone();
         tokio::spawn(async move {
-            // Reserves memory for a pending renewal in the group's budget.
+            // `reserve` takes memory for a pending renewal from the group's budget.
             let reserve = |bytes| gate.tenants().room_in_stream(group, bytes);
             tokio::select! {
                 () = keep_alive(requests, responses.clone(), reserve, renew) => {}
@@ -141,7 +141,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         // Wait until this replica has applied all committed entries.
         let read_index = gate.barrier(group, LINEARIZABLE).await?;
-        // Listing the keys needs the permission to read them. The TTL alone needs only a known user.
+        // Listing the keys needs the permission to read them. Any authenticated ("known") user may read the TTL.
         let permission = if keys { Need::Lease(id) } else { Need::Known };
         // The result counts against the group's memory budget for responses, until `reservation` is dropped.
         let lease = self.gate.read_counted(
@@ -160,6 +160,7 @@ impl<B: Backend> Lease for LeaseService<B> {
             ..LeaseTimeToLiveResponse::default()
         };
         if let Some(lease) = lease {
+            // `lease_remaining` asks the leader. It returns `None` if there is no other node to ask, and the local clock then applies.
             let remaining = self.gate.backend().lease_remaining(group, read_index, id);
             let remaining = remaining.await?.unwrap_or(lease.remaining);
             response.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);

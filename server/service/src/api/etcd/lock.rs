@@ -1,6 +1,6 @@
-//! `v3lockpb.Lock`: distributed locks. A client holds a lock until it unlocks it or its lease expires.
+//! `v3lockpb.Lock`: distributed locks. A client holds a lock until it calls `Unlock`, or until its lease expires.
 //!
-//! The clients of a lock form a queue of keys in the group, and the first in the queue holds the lock.
+//! The clients of a lock form a queue of keys in the group, and the first client in the queue holds the lock.
 
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse};
@@ -35,10 +35,10 @@ impl<B: Backend> Lock for LockService<B> {
         // A client may select its group by name. The binding remembers that group name for as long as the call waits.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
-        // A request without a lease gets a new one.
+        // A request without a lease gets a new lease.
         let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
-        // `guard` ends the wait with an error if the group loses that name.
+        // `guard` ends the wait with an error if the group loses the name by which the client selected it.
         let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
         let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))

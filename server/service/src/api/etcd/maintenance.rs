@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance`: a replica's status, alarms, hashes and snapshots, and leadership transfer.
 //!
-//! Requests reach a group through the [`Gate`]. Its `admit` checks the caller's permission and returns the selected group, and its
-//! `ask` queries the local state machine.
+//! Requests reach a group through the [`Gate`]. `Gate::admit` checks the caller's permission and returns the selected group.
+//! `Gate::ask` queries the local state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,12 +48,14 @@ const TRANSFER_POLL_PERIOD: Duration = Duration::from_millis(20);
 /// etcd's `Maintenance` service.
 pub struct MaintenanceService<B> {
     pub(crate) gate: Gate<B>,
+    /// The Raft engine that runs this node's replicas.
     pub(crate) host: Arc<Host<KvMachine>>,
+    /// The node's administrative operations, which stream the snapshots.
     pub(crate) operations: Arc<Operations>,
 }
 
 impl<B: Backend> MaintenanceService<B> {
-    /// Creates the service. `host` must be the engine host that `gate` leads to.
+    /// Creates the service. `host` must be the Raft engine whose groups `gate` serves.
     #[expect(clippy::needless_pass_by_value, reason = "a released signature")]
     pub fn new(gate: Gate<B>, host: Arc<Host<KvMachine>>, admin: Arc<AdminService>) -> Self {
         Self {
@@ -116,7 +118,8 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(())
     }
 
-    /// Returns the hash of the local replica's keys at `revision`, with a complete response header. Zero selects the latest one.
+    /// Returns the hash of the local replica's keys at `revision`, with a complete response header. Zero selects the latest
+    /// revision.
     async fn hash_at_revision(&self, group: GroupId, revision: i64) -> Result<Hash, Status> {
         self.gate.barrier(group, SERIALIZABLE).await?;
         let hash = self
@@ -135,6 +138,8 @@ impl<B: Backend> MaintenanceService<B> {
 impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = BoxStream<SnapshotResponse>;
 
+    /// Lists, raises or disarms alarms.
+    ///
     /// A full disk or an exhausted quota is reported as etcd's NOSPACE alarm. That alarm ends by itself when space is free again,
     /// and needs no disarming. CORRUPT and the alarms that clients raise are stored in the group's state.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
@@ -158,7 +163,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                 .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
             // The alarm type `None` activates nothing, so the response is empty.
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
-            // Raise or disarm a client's alarm, through the log.
+            // Raise an alarm, or disarm an alarm that a client has raised. `change_options` proposes the change to the log.
             Ok(action) if action == AlarmAction::Activate || is_raised_by_client => {
                 match self
                     .gate
@@ -176,7 +181,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     self.gate.propose(group, &Credentials::None, disarm).await?,
                 ));
             }
-            // There is nothing to disarm.
+            // No stored alarm can be disarmed. The response lists the requested alarm if that alarm is active.
             Ok(_) => alarms.retain(|active| *active == alarm),
             Err(_) => {
                 return Err(Status::invalid_argument(
@@ -219,7 +224,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         }))
     }
 
-    /// Frees the compacted history of this replica now. The group is served meanwhile.
+    /// Frees the space of this replica's compacted history at once. The replica keeps serving meanwhile.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Reply<DefragmentResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         self.catch_up(group).await?;
@@ -260,7 +265,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        // If the client chose the group by name, this gate's read barriers fail once the group has lost that name.
+        // If the client chose the group by name, the read barriers (waits before a read) of this gate fail once the group has lost
+        // that name.
         let gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
@@ -282,7 +288,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
-        // Each part of the snapshot counts against the rate limit that the group (tenant) has for background work.
+        // Each part of the snapshot counts against the group's (tenant's) rate limit for background work.
         let tenant = self.gate.tenant(group);
         let rate_limited_parts = self
             .operations
@@ -363,6 +369,7 @@ fn parse_major_minor(version: &str) -> Option<(u64, u64)> {
     let release = version.split(['-', '+']).next()?;
     let numbers = release.split('.').map(|number| number.parse().ok());
     match numbers.collect::<Option<Vec<u64>>>()?[..] {
+        // A suffix such as `-rc.1` is valid only after a patch number.
         [major, minor] if release == version => Some((major, minor)),
         [major, minor, _] => Some((major, minor)),
         _ => None,

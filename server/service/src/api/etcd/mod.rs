@@ -13,7 +13,7 @@ pub mod watch;
 
 pub use crate::methods::ETCD_VERSION;
 
-/// The argument for a read barrier that lets the read see the local state, which may be stale.
+/// The argument for `Gate::barrier`, the wait before a read, that lets the read see the local state, which may be stale.
 const SERIALIZABLE: bool = true;
-/// The argument for a read barrier that makes the read see all writes that were committed before it.
+/// The argument for `Gate::barrier` that makes the read see all writes that were committed before the read began.
 const LINEARIZABLE: bool = false;

@@ -1,4 +1,4 @@
-//! Response streams for `RangeStream` and `Observe`, whose messages can be large.
+//! Response streams for `KV.RangeStream` and `Election.Observe`, whose messages can be large.
 //!
 //! Each message reserves its size in the node's memory budget until it is sent. Tonic's encoder would defeat this accounting,
 //! because it keeps a buffer for its largest message until the stream ends. This module therefore encodes the messages itself, and
@@ -32,6 +32,7 @@ use crate::methods::PREFIX_BYTES;
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
+/// The response stream type of tonic's generated servers.
 pub(super) type Messages<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The messages of a response stream, each with its memory reservation.
@@ -56,12 +57,13 @@ pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), 
 impl<T> Sink<T> {
     /// Sends a message, and waits until the stream can take the next one.
     pub async fn send(&self, message: T, reservation: Option<ResponseReservation>) {
-        drop(self.0.send(Ok((message, reservation))).await); // after a disconnect, `produce` drops the producer
+        // Both calls fail only after the client has disconnected. The errors are ignored, because `produce` then drops the producer.
+        drop(self.0.send(Ok((message, reservation))).await);
         drop(self.0.reserve().await);
     }
 }
 
-/// Spawns `producer`, and returns the stream of its messages. It runs until it returns or the client disconnects.
+/// Spawns `producer`, and returns the stream of its messages. The producer runs until it returns or the client disconnects.
 pub(super) fn produce<T, F>(producer: impl FnOnce(Sink<T>) -> F) -> MessageStream<T>
 where
     T: Send + 'static,

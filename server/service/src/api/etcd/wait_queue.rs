@@ -1,8 +1,8 @@
-//! The queue of clients that wait for an etcd lock, or campaign in an etcd election.
+//! The queue of clients that wait for an etcd lock, or campaign in an etcd election. The `Lock` and `Election` services use it.
 //!
 //! A client joins the queue of the lock `NAME` by creating the key `NAME/LEASE_ID`, attached to its lease. The client with the
 //! oldest key holds the lock. Each other client waits until its predecessor's key is deleted. An election works the same way, and
-//! its leader is the holder.
+//! the holder is its leader.
 //!
 //! The keys are ordinary keys, so clients that implement etcd's locking protocol themselves join the same queue.
 
@@ -33,7 +33,7 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::outage::OUTAGE_CHECK_PERIOD;
 
-/// The delay before a read is retried if the group's state was being modified.
+/// The delay before a non-blocking read is retried. Such a read fails while the group's state is being modified.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The number of attempts to leave a queue. An attempt fails while the group is throttled or has no leader.
@@ -57,7 +57,7 @@ pub(crate) struct WaitQueue<B: Backend> {
     gate: Gate<B>,
     group: GroupId,
     credentials: Credentials,
-    /// The name of the lock or election, and a slash. Each entry's key starts with it.
+    /// The name of the lock or election, followed by a slash. Each entry's key starts with this prefix.
     prefix: Vec<u8>,
 }
 
@@ -106,7 +106,7 @@ impl<B: Backend> WaitQueue<B> {
             .take(self.permit_id(&entry))
             .await;
         // A proposal cannot be withdrawn, so it runs in a task that outlives a cancelled call. The task's `Waiter` is then dropped,
-        // which leaves the queue. `cancellation.closed()` completes when this call is dropped.
+        // and so leaves the queue. `cancellation.closed()` completes when this call is dropped.
         let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
             let mut response: TxnResponse = self
@@ -133,7 +133,9 @@ impl<B: Backend> WaitQueue<B> {
             ))
         });
         let (mut waiter, existing) = joining.await.map_err(|_| BackendError::Stopped)??;
+        // The join is complete, so other calls may use the key again.
         waiter.permit = None;
+        // The transaction has only read an existing entry, so a different value must still be written.
         if let Some(value) =
             value.filter(|value| existing.is_some_and(|existing| existing.value != value))
         {
@@ -142,10 +144,11 @@ impl<B: Backend> WaitQueue<B> {
         Ok(waiter)
     }
 
-    /// Returns the id under which calls take the permit to join or leave with this entry.
+    /// Returns the id of the permit that a call needs to join or leave the queue with this entry's key.
     fn permit_id(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        // An anonymous call is refused only after it has its permit. It gets a separate id, so that it cannot block a user's call.
+        // A call without credentials is refused only after it has taken its permit. Such a call gets a separate id, so that it cannot
+        // block the call of an authenticated user.
         let is_anonymous = matches!(self.credentials, Credentials::None);
         (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
@@ -162,7 +165,7 @@ impl<B: Backend> WaitQueue<B> {
             .ok_or(BackendError::Busy)
     }
 
-    /// Refuses a client that may not read the queue's keys, before it creates an entry.
+    /// Refuses a client that may not read the queue's keys. The check runs before the client's entry is created.
     ///
     /// The joining transaction itself refuses a client without write permission, and an anonymous client if
     /// authentication is enabled.
@@ -177,7 +180,8 @@ impl<B: Backend> WaitQueue<B> {
 
     /// Waits until the holder changes, or changes its value.
     ///
-    /// `holder` is the current holder's key and modification revision, or `None` if the queue is empty.
+    /// `revisions` signals each new revision of the group. `holder` is the current holder's key and modification revision, or `None`
+    /// if the queue is empty.
     pub async fn wait_for_change(
         &self,
         revisions: &mut watch::Receiver<i64>,
@@ -188,8 +192,8 @@ impl<B: Backend> WaitQueue<B> {
                 count_only: true,
                 ..self.one_entry_request(SortOrder::None)
             };
-            // `range_now` reads only memory. It returns `None` if it would block or visit many keys, such as deleted ones. In that
-            // case any change in the group ends the wait.
+            // `range_now` reads only memory. It returns `None` if it would block, or would visit many keys, such as deleted keys. In
+            // that case any change in the group ends the wait.
             let revisions_at_start = revisions.clone();
             let is_queue_empty = |machine: &KvMachine| {
                 let from_memory =
@@ -209,8 +213,8 @@ impl<B: Backend> WaitQueue<B> {
         self.wait_while(revisions, is_holder_unchanged).await
     }
 
-    /// Waits while `condition` holds for the group's local in-memory state. The condition returns `None` if it must
-    /// be retried later.
+    /// Waits while `condition` holds for the group's local in-memory state. The condition returns `None` if it cannot
+    /// read that state without blocking, and is then retried.
     async fn wait_while(
         &self,
         revisions: &mut watch::Receiver<i64>,
@@ -267,7 +271,7 @@ impl<B: Backend> WaitQueue<B> {
         Ok(self.txn(entry_exists(entry), delete(entry)).await?.header)
     }
 
-    /// Deletes an entry, but only while it has a predecessor. Otherwise:
+    /// Deletes the entry of a cancelled call, but only while that entry has a predecessor. Otherwise:
     /// 1. a client cancels its call;
     /// 2. it retries with the same lease, and gets the lock;
     /// 3. the first call deletes the entry, and another client gets the lock too.
@@ -381,7 +385,8 @@ fn entry_exists(entry: &QueueEntry) -> Compare {
     }
 }
 
-/// A call that waits in the queue. Dropping it deletes its entry, which would otherwise block the others until the lease expires.
+/// A call that waits in the queue. Dropping a waiter deletes its entry, which would otherwise block the other clients until the
+/// lease expires.
 pub(crate) struct Waiter<B: Backend> {
     queue: Arc<WaitQueue<B>>,
     entry: QueueEntry,
@@ -389,13 +394,13 @@ pub(crate) struct Waiter<B: Backend> {
     is_granted: bool,
     /// The memory for the task that joins or leaves.
     reservation: Arc<Reservation<GroupId>>,
-    /// The permit to join or leave with this entry. A call that is cancelled while it joins still has it, and so leaves the queue
-    /// before another call can use the key.
+    /// The permit to join or leave with this entry's key. A call that is cancelled while it joins still holds the permit, and so
+    /// leaves the queue before another call can use the key.
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl<B: Backend> Waiter<B> {
-    /// Waits until this entry is the first in the queue.
+    /// Waits until this entry is the first in the queue. Returns the entry and a response header.
     ///
     /// While its predecessor exists, a waiter checks only that key, and only in the in-memory index. The check must be cheap,
     /// because the group may change constantly, and hundreds of clients may wait.

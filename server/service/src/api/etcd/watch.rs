@@ -8,8 +8,8 @@
 //! history. The group's [`dispatcher`] wakes a session when a key in one of its ranges changes. The session then reads the events
 //! from the history, and sends them.
 //!
-//! - A slow client blocks only its own session ([`backlog`]). It loses no events, because they stay in the history until they are
-//!   compacted.
+//! - A slow client blocks only its own session ([`backlog`]). The client loses no events, because events stay in the history until
+//!   they are compacted.
 //! - Watchers that start at a past revision share one scan of the store for each group. The scan alternates between the watcher
 //!   that is least behind and the one that is most behind, so a client that has missed few events does not wait long.
 //! - A session sends no event beyond the last revision that the dispatcher has processed. All its watchers thus reach one common
@@ -54,11 +54,11 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Upper bound for the responses that one client has not read yet.
 const MAX_QUEUED_RESPONSES: usize = 4;
 
-/// etcd's `Watch` service, to be added to a router. It replaces the generated server, which would encode each event
+/// etcd's `Watch` service, to be added to a router. It replaces tonic's generated server, which would encode each event
 /// once per watcher.
 #[derive(Debug)]
 pub struct WatchService<B> {
-    /// The path to each group's log and state.
+    /// Gives access to each group's log and state.
     gate: Gate<B>,
     dispatchers: Arc<Dispatchers>,
 }
@@ -81,6 +81,7 @@ impl<B: Backend> WatchService<B> {
         }
     }
 
+    /// Starts a session for a new stream, and returns the response whose body the session fills.
     async fn watch(
         self,
         request: Request<Streaming<WatchRequest>>,
@@ -98,7 +99,8 @@ impl<B: Backend> WatchService<B> {
         };
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         readiness.map_err(|status| {
-            // etcd's client does not retry after the text "no leader", even if it did not require a leader. Use another text.
+            // etcd's client does not retry after the error text "no leader", even if the client did not require a leader. Such a
+            // client therefore gets another text.
             if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
             }

@@ -1,4 +1,4 @@
-//! Builds the address at which a client reaches its group on another node.
+//! Builds the client URLs for etcd's `MemberList`: the address at which a client reaches its group on another node.
 //!
 //! A client may replace its endpoints with those of `MemberList`, as `Sync` of etcd's Go client does. Each listed address must
 //! therefore select the client's group on that member. Otherwise:
@@ -12,7 +12,7 @@
 //! | The client selected its group by | URL of another member |
 //! |---|---|
 //! | The group's port | The member's advertised host, with that port plus the member's `--group-port-offset` |
-//! | Metadata or a tenant certificate | The member's advertised address |
+//! | gRPC metadata, or a certificate for one group | The member's advertised address |
 //! | Default | The advertised address, or `gID.D` or `NAME.D` if the member has another `--default-group` |
 //! | A host name `LABEL.DOMAIN` | `LABEL.D` |
 //!
@@ -33,7 +33,7 @@ const LOCALHOST: &str = "localhost";
 
 /// How a client has selected its group.
 pub(super) enum GroupSelection {
-    /// By metadata or by its certificate. The client sends both to other nodes too, so any address works.
+    /// By gRPC metadata or by the client's certificate. The client sends both to other nodes too, so any address works.
     Explicit,
     /// By default: the client selected nothing, and uses this default group.
     Default(GroupRef),
@@ -54,7 +54,8 @@ impl GroupSelection {
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
         let (label, shared_domain) = match self {
-            // The peer has another default group, so a host name must select the client's group. An id of 0 means none is reported.
+            // The peer has another default group, so a host name must select the client's group. A `default_group` of 0 means
+            // that the peer reports no id.
             Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
                 (format!("g{group}"), None)
             }
@@ -76,7 +77,8 @@ impl GroupSelection {
     }
 }
 
-/// Returns the best of a peer's group domains: its own name, the client's domain, `localhost` if it is local, or any other.
+/// Chooses one of a peer's group domains. The order of preference is: the peer's host name, the client's domain, `localhost` if the
+/// peer has a loopback address, any other.
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
     let mut domains = domains.filter(|domain| *domain != LOCALHOST);

@@ -1,8 +1,8 @@
-//! Serves one client's keep-alive stream. Many lease renewals run concurrently, and their responses are sent in order.
+//! Serves one client's `LeaseKeepAlive` stream. Many lease renewals run concurrently, and their responses are sent in order.
 //!
 //! etcd's client repeats the request for each lease every half second until it gets a response. Requests are therefore read as
-//! they arrive, and those for the same lease share one unfinished renewal. Each request still gets its own response. Otherwise
-//! each repetition would be proposed, and a group that has stalled would never catch up.
+//! they arrive, and requests for the same lease share one unfinished renewal. Without this sharing, each repetition
+//! would be proposed, and a group that has stalled would never catch up. Each request still gets its own response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -32,7 +32,7 @@ pub(super) type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 struct Renewals<R> {
     /// The number of requests for each waiting lease.
     request_counts: BTreeMap<i64, usize>,
-    /// The ids of the leases whose renewal is not proposed yet, the oldest first.
+    /// The ids of the leases whose renewal is not proposed yet, each with its memory reservation, the oldest first.
     waiting: VecDeque<(i64, Option<R>)>,
     /// The renewals in progress, the oldest first.
     proposed: VecDeque<Proposed<R>>,
@@ -56,7 +56,7 @@ impl<R> Drop for Proposed<R> {
 }
 
 impl<R> Renewals<R> {
-    /// Adds a request. It joins an unfinished renewal of the same lease if there is one.
+    /// Adds a request for lease `id`. The request shares an unfinished renewal of that lease, if one exists.
     fn add(&mut self, id: i64, reservation: Option<R>) {
         let is_unfinished_renewal =
             |proposed: &&mut Proposed<R>| proposed.id == id && !proposed.task.is_finished();
@@ -67,6 +67,7 @@ impl<R> Renewals<R> {
         self.enqueue(id, 1, reservation);
     }
 
+    /// Adds `requests` to the count of a waiting lease, and queues the lease if it is not waiting yet.
     fn enqueue(&mut self, id: i64, requests: usize, reservation: Option<R>) {
         let request_count = self.request_counts.entry(id).or_default();
         if *request_count == 0 {
@@ -102,8 +103,8 @@ impl<R> Renewals<R> {
 /// so the time that the response has waited, for a leader or behind a slower renewal, is subtracted.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
     // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. The time beyond that margin is rounded up.
-    let expired_time = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
-    ttl.saturating_sub_unsigned(expired_time.as_secs() + u64::from(expired_time.subsec_nanos() > 0))
+    let excess = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
+    ttl.saturating_sub_unsigned(excess.as_secs() + u64::from(excess.subsec_nanos() > 0))
 }
 
 /// Applies the rate limit to a stream: awaits `charge` once for every [`REQUESTS_PER_CHARGE`] requests.
@@ -118,7 +119,7 @@ where
     requests.then(move |request| {
         requests_read += 1;
         // The wait runs in a separate task, because the stream is not polled while its client reads no responses. An unpolled
-        // wait would block the group's wait queue.
+        // wait would block the other requests that queue for the group's rate limit.
         let charging = requests_read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
@@ -132,6 +133,9 @@ where
 }
 
 /// Renews the requested leases until the request stream has ended and all responses are sent, or until the client disconnects.
+///
+/// `reserve` reserves a number of bytes, and returns `None` if the memory budget is exhausted. `renew` proposes the renewal of the
+/// lease with the given id.
 pub(super) async fn keep_alive<F, R>(
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
     responses: mpsc::Sender<RenewalResult>,
@@ -147,6 +151,7 @@ pub(super) async fn keep_alive<F, R>(
     };
     let (mut requests, mut has_more_requests) = (pin!(requests), true);
     loop {
+        // Propose the waiting renewals. Without a memory reservation, a renewal starts only if no other is in progress.
         while renewals.proposed.len() < MAX_PROPOSALS
             && let reservation = reserve(PROPOSAL_BYTES)
             && (reservation.is_some() || renewals.proposed.is_empty())

@@ -1,8 +1,8 @@
 //! The response body of a watch stream, which holds the responses that the client has not read yet (its backlog).
 //!
-//! HTTP/2 keeps the bytes that it is given until the client reads them, and they cannot be taken back. This body therefore passes
+//! Bytes that were passed to HTTP/2 cannot be taken back, and stay in memory until the client reads them. This body therefore passes
 //! on only small pieces, and keeps the remainder. When any stream lacks memory for its events, the streams whose clients have
-//! stopped reading are ended, which frees their backlogs. Those clients resume from their last event.
+//! stopped reading are ended (*evicted*), which frees their backlogs. Those clients resume from their last event.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -23,7 +23,7 @@ use crate::admission::responses::ResponseBudget;
 
 /// The maximum size of the events that are passed to HTTP/2 at once.
 const PIECE_BYTES: usize = 32 << 10;
-/// The minimum interval between two scans for unread streams.
+/// The minimum interval between two scans for streams whose clients have stopped reading.
 const EVICTION_PERIOD: Duration = Duration::from_millis(250);
 
 type Responses = mpsc::Receiver<Result<EncodedResponse, Status>>;
@@ -35,6 +35,7 @@ pub(super) struct Backlogs(Mutex<Registry>);
 #[derive(Debug, Default)]
 struct Registry {
     backlogs: Vec<Weak<Mutex<Backlog>>>,
+    /// The time of the last scan for streams to evict.
     last_eviction: Option<Instant>,
 }
 
@@ -46,13 +47,14 @@ struct Backlog {
     events: Bytes,
     /// The status for the trailers, until they are sent.
     final_status: Option<Status>,
-    /// When HTTP/2 took the last piece. `None` if its last poll found nothing to send.
+    /// The time at which HTTP/2 took the last piece. `None` if the last poll found nothing to send.
     blocked_since: Option<Instant>,
 }
 
 /// The body of a watch stream. Tonic's encoder would copy large events for each stream, and never free that buffer.
 pub(super) struct BacklogBody {
     backlog: Arc<Mutex<Backlog>>,
+    /// The memory budget for responses that clients have not read yet.
     budget: ResponseBudget,
     group: GroupId,
 }
@@ -104,7 +106,7 @@ impl Backlogs {
 }
 
 impl Backlog {
-    /// Ends the stream if its client has read nothing for [`STUCK_TIME`]. Returns whether that is the case.
+    /// Ends the stream if its client has read nothing for [`STUCK_TIME`]. Returns whether the client has stopped reading.
     fn evict_if_unread(&mut self) -> bool {
         let is_unread = self
             .blocked_since
@@ -118,6 +120,7 @@ impl Backlog {
         is_unread
     }
 
+    /// Stops receiving responses from the session, and sets the status that ends the stream.
     fn finish(&mut self, status: Status) {
         (self.responses, self.final_status) = (None, Some(status));
     }

@@ -1,8 +1,9 @@
 //! Wakes watchers when their keys change. Each watched group has one dispatcher task.
 //!
 //! A session, which serves one client's watch stream, registers a [`Wait`] for each watcher that needs its next event. The
-//! dispatcher matches changed keys against the ranges of these waits. At the first match, it puts the wait and the revision into
-//! the session's inbox. The session then reads the events itself, so a client that does not read costs the dispatcher nothing.
+//! dispatcher matches changed keys against the ranges of these waits. At the first match, the wait *ends*: the dispatcher puts
+//! the wait and the matching revision into the session's inbox. The session then reads the events itself, so a client that does not
+//! read costs the dispatcher nothing.
 //!
 //! The dispatcher's position is the last revision that it has matched. A wait that starts at or before the position is *unsynced*,
 //! as in etcd, and is served by a separate scan of the history.
@@ -26,7 +27,7 @@ use super::unsynced::Unsynced;
 use crate::admission::{Cost, Lane, PendingCost};
 use crate::groups::{Backend, Gate};
 
-/// The dispatchers of a node. Each lives as long as its group has a session.
+/// The dispatchers of a node. Each dispatcher lives as long as its group has a session.
 #[derive(Debug, Default)]
 pub(super) struct Dispatchers {
     by_group: Mutex<HashMap<GroupId, Weak<Dispatcher>>>,
@@ -36,7 +37,7 @@ pub(super) struct Dispatchers {
 /// The handle of one group's dispatcher task. Dropping it ends the task.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
-    /// The backlogs of all groups, which share the memory for responses.
+    /// The unread responses of the watch streams of all groups. All groups share one memory budget for them.
     pub backlogs: Arc<Backlogs>,
     shared: Arc<Shared>,
     task: AbortHandle,
@@ -46,8 +47,8 @@ pub(super) struct Dispatcher {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The last revision that was matched. It changes under the lock of `state`. Each change of the group notifies the receivers,
-    /// even if the revision stays the same.
+    /// The last revision that was matched. The value changes only while `state` is locked. Each change of the group notifies the
+    /// receivers, even if the revision stays the same.
     position: watch::Sender<i64>,
     /// Notified when a wait is added to `State::unsynced`.
     has_unsynced: Notify,
@@ -65,9 +66,11 @@ struct State {
     serial: u64,
 }
 
-/// The changed keys of consecutive whole revisions, each with its revision, in order. `next` is the first revision after those.
+/// The keys that changed in a run of consecutive, complete revisions.
 struct ChangedKeys {
+    /// Each changed key with its revision, in the order of the changes.
     changed: Vec<(i64, Bytes)>,
+    /// The first revision after the run.
     next: i64,
 }
 
@@ -104,7 +107,7 @@ impl Drop for Dispatcher {
 }
 
 impl Dispatcher {
-    /// Subscribes to the last matched revision. The waits that end at a revision are in their inboxes before it is published.
+    /// Subscribes to the position. The waits that end at a revision are in their inboxes before that revision is published.
     pub fn position(&self) -> watch::Receiver<i64> {
         self.shared.position.subscribe()
     }
@@ -116,8 +119,8 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a wait for the first change from revision `next` on, and returns its serial number. Returns `None` if the
-    /// dispatcher has passed that revision.
+    /// Starts a wait for the first change from revision `next` on, and returns the wait's serial number. Returns `None` if the
+    /// dispatcher has already matched revision `next`.
     pub fn wait(
         &self,
         range: KeyRange,
@@ -133,7 +136,8 @@ impl Dispatcher {
         })
     }
 
-    /// Like [`Self::wait`], for a revision in the past. The wait also ends when the scan of the history reaches the present.
+    /// Works like [`Self::wait`], for a revision in the past. Without a match, the wait ends when the scan of the history has passed
+    /// the position.
     pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
         let mut state = self.shared.state.lock();
         let wait = state.new_wait(watch_id, next, true);
@@ -169,6 +173,7 @@ impl State {
 }
 
 impl Shared {
+    /// Runs the dispatcher's task until the group leaves this node. `revisions` announces each new revision of the group.
     async fn run<B: Backend>(
         self: Arc<Self>,
         gate: Gate<B>,
@@ -185,10 +190,10 @@ impl Shared {
             () = self.match_new_changes(new_changes_reader, revisions) => {}
             () = self.scan_for_unsynced(history_reader) => {}
         }
-        self.closed.set(()).ok(); // only this task sets it
+        self.closed.set(()).ok(); // cannot fail, because only this task sets `closed`
     }
 
-    /// Advances the position without reading the changes, if no watcher waits for them. Returns whether it did.
+    /// Advances the position without reading the changes, if no watcher waits for new changes. Returns false if a watcher waits.
     fn skip_to(&self, revision: i64) -> bool {
         let state = self.state.lock();
         let is_unwatched = state.current.is_empty();
@@ -213,7 +218,8 @@ impl Shared {
             let newest = *revisions.borrow_and_update();
             while !self.skip_to(newest) {
                 let from = *self.position.borrow() + 1;
-                // Every waiting watcher is past the position, so changes that are still in memory may be used even if compacted.
+                // No compaction check is needed. Each waiting watcher has all its events up to the position, so it may also get
+                // changes that are compacted but still in memory.
                 let keys = reader.read(from, false).await;
                 if !self.dispatch(keys, from, newest) {
                     break;
@@ -225,7 +231,8 @@ impl Shared {
         }
     }
 
-    /// Wakes the watchers that match `keys`, and advances the position. Returns whether changes up to `newest` remain.
+    /// Wakes the watchers that match `keys`, which were read from revision `from` on, and advances the position. Returns whether
+    /// the caller should read again: this read has made progress, and changes up to `newest` remain.
     fn dispatch(&self, keys: Option<ChangedKeys>, from: i64, newest: i64) -> bool {
         let mut state = self.state.lock();
         let position = *self.position.borrow();
@@ -245,8 +252,8 @@ impl Shared {
     /// Scans the history for the unsynced watchers, one chunk at a time. The scan alternates between the watcher that is least
     /// behind and the one that is most behind, so a resuming client never waits for a long scan.
     async fn scan_for_unsynced<B: Backend>(&self, reader: &mut Reader<'_, B>) {
-        for is_newest in [true, false].into_iter().cycle() {
-            let from = self.state.lock().unsynced.next_scan(is_newest);
+        for is_least_behind in [true, false].into_iter().cycle() {
+            let from = self.state.lock().unsynced.next_scan(is_least_behind);
             let Some(from) = from else {
                 self.has_unsynced.notified().await;
                 continue;
@@ -257,12 +264,12 @@ impl Shared {
                 .await
                 .filter(|keys| keys.next > from)
             {
-                let waits =
+                let wait_count =
                     self.state
                         .lock()
                         .unsynced
                         .scan(from, &keys.changed, keys.next, position);
-                reader.charge(Cost::of_waking(waits)).await;
+                reader.charge(Cost::of_waking(wait_count)).await;
             } else {
                 // The history is unreadable at `from`. The woken sessions get the error from their own reads.
                 self.state.lock().unsynced.wake_at(from);
@@ -276,6 +283,7 @@ impl Shared {
 struct Reader<'a, B> {
     gate: &'a Gate<B>,
     group: GroupId,
+    /// The cost of work that has not been charged to the rate limit yet.
     pending_cost: PendingCost,
 }
 
@@ -284,6 +292,7 @@ impl<B: Backend> Reader<'_, B> {
     async fn read(&mut self, from: i64, needs_compaction_check: bool) -> Option<ChangedKeys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
+        // Both calls read only memory, and return `None` if the store is needed. `changes_now` fails if `from` is compacted.
         // `rest_now` also returns changes that were compacted, as long as they are still in memory.
         let in_memory = if needs_compaction_check {
             machine.changes_now(group, from)

@@ -1,7 +1,7 @@
 //! Encodes watch responses, so that many watchers share the same bytes.
 //!
-//! A thousand watchers may receive the same event. Its key and value are therefore encoded once, as part of the stored row, when
-//! the change is applied. The events of one response are assembled once for all watchers of a stream that have the same filter.
+//! A thousand watchers may receive the same event. The event's key and value are therefore encoded only once, when the
+//! change is applied and stored. The events of one response are assembled once for all watchers of a stream that have the same filter.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use tonic::Status;
 
 /// The approximate size of the events in one response.
 const PART_BYTES: usize = 1 << 20;
-/// Upper bound for the buffer capacity that is reserved for events before they are copied.
+/// Upper bound for the capacity that `begin` reserves in its output buffer for the events, which its caller copies afterwards.
 const RESERVED_BYTES: usize = 32 << 10;
 /// The protobuf field numbers of `WatchResponse.events`, and of an event's fields.
 const EVENTS: u32 = 11;
@@ -23,7 +23,7 @@ const TYPE: u32 = 1;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
 
-/// A change, and the key's previous version if the watcher has requested it.
+/// A change, and the key's previous version if the watcher has set `prev_kv`.
 pub type Event = (Arc<Change>, Option<Arc<Change>>);
 
 /// The encoded events of one response.
@@ -37,7 +37,7 @@ pub struct Part {
 /// A `WatchResponse` whose events, if it has any, are already encoded.
 #[derive(Debug)]
 pub struct EncodedResponse {
-    /// The response without its events. It is boxed because a channel allocates slots for dozens of responses.
+    /// The response without its events. The box keeps this struct small, because a channel allocates slots for dozens of responses.
     message: Box<WatchResponse>,
     events: Bytes,
 }
@@ -53,7 +53,8 @@ impl From<WatchResponse> for EncodedResponse {
 }
 
 impl EncodedResponse {
-    /// Writes the gRPC prefix and all fields except the events, and returns the events. Protobuf allows fields in any order.
+    /// Writes the gRPC prefix and all fields except the events to `out`, and returns the events, which the caller must send next.
+    /// Protobuf allows fields in any order.
     pub fn begin(self, out: &mut BytesMut) -> Result<Bytes, Status> {
         let length = u32::try_from(self.message.encoded_len() + self.events.len());
         let length = length.map_err(|_| {
@@ -127,6 +128,7 @@ fn field_len(value_len: usize) -> usize {
     1 + encoded_len_varint(value_len as u64) + value_len
 }
 
+/// Returns the encoded size of an event, without the event's own field key and length.
 fn event_len(change: &Change, previous: Option<&Change>) -> usize {
     // A put is the default event type, and is not encoded. The type field of a deletion takes two bytes.
     let type_len = if change.is_deletion() { 2 } else { 0 };
@@ -134,6 +136,7 @@ fn event_len(change: &Change, previous: Option<&Change>) -> usize {
     type_len + kvs.map(|kv| field_len(kv.encoded().len())).sum::<usize>()
 }
 
+/// Appends one element of `WatchResponse.events` to `buffer`.
 fn put_event(buffer: &mut BytesMut, change: &Change, previous: Option<&Change>) {
     encode_key(EVENTS, WireType::LengthDelimited, buffer);
     encode_varint(event_len(change, previous) as u64, buffer);

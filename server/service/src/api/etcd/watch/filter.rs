@@ -1,4 +1,4 @@
-//! The filter that selects a watcher's events.
+//! The filter that selects a watcher's events. A watch stream applies it to each batch of changes that it reads from the history.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl WatchFilter {
             without_deletions: has_filter(FilterType::Nodelete),
             prev_kv: request.prev_kv,
             fragments: request.fragment,
-            // An empty key means the smallest key. Copy both keys, so that they do not keep the request's buffer alive.
+            // An empty key means the smallest key. `key` and `range_end` are copied, so that they do not keep the request's buffer alive.
             key: Bytes::copy_from_slice(if request.key.is_empty() {
                 &[0]
             } else {

@@ -1,7 +1,7 @@
-//! An index, by key range, of the watchers that wait for a change.
+//! An index, by key range, of the watchers that wait for a change. The group's dispatcher task looks up each changed key in it.
 //!
-//! A watcher that has received all its events registers a [`Wait`] here. A change in its key range ends the wait, which then moves
-//! to the [`Inbox`] of the watcher's session. A session serves one client's watch stream.
+//! A watcher that has received all its events registers a [`Wait`] here. A change in the watcher's range ends the wait, which then
+//! moves to the [`Inbox`] of the watcher's session. A session serves one client's watch stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use super::ranges::{Edge, KeyRange, single};
 /// A watcher's registration for its next matching change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Wait {
-    /// An id that is unique in the group. It lets a session ignore the end of a wait that it has cancelled.
+    /// An id that is unique in the group. A session uses the id to ignore a wait that it has cancelled, but that had already ended.
     pub serial: u64,
     pub watch_id: i64,
     /// The watcher has received all its events before this revision.
     pub next: i64,
-    /// Whether the session must still check that revision `next` is not compacted. No read has confirmed that yet.
+    /// Whether the session must still check that revision `next` is not compacted, because no read has confirmed this yet.
     pub needs_compaction_check: bool,
 }
 
@@ -92,7 +92,7 @@ impl Index {
     }
 }
 
-/// Delivers `waits` to their inboxes. Each watcher continues at `revision`, unless it starts later.
+/// Delivers `waits` to their inboxes. Each watcher continues at `revision`, or at its own start revision if that is later.
 fn end(waits: Waits, revision: i64) {
     for (wait, inbox) in waits.into_values() {
         let next = wait.next.max(revision);

@@ -1,10 +1,10 @@
-//! Key ranges as intervals, for an interval tree.
+//! Represents etcd's key ranges as intervals, so that the watch service can find the watchers of a changed key in an interval tree.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// A point between keys: just before one, just after one, or after all.
+/// An end point of an interval. It lies just before a key, just after a key, or after all keys.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Edge {
     /// Whether the point lies after all keys. This field comes first, so that it dominates the ordering.
@@ -14,7 +14,7 @@ pub(super) struct Edge {
     is_after_key: bool,
 }
 
-/// A range of keys. It contains a key if it overlaps that key's own interval.
+/// A range of keys. A range contains a key if the range overlaps that key's own interval.
 pub(super) type KeyRange = Range<Edge>;
 
 fn edge(key: &Bytes, is_after_key: bool) -> Edge {

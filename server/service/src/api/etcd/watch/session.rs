@@ -4,8 +4,8 @@
 //! matched. A watcher without pending events waits at the dispatcher, which wakes it after a match. The watcher is then *active*:
 //! the session reads the group's history for it, and sends the events.
 //!
-//! Two limits of the group apply. Its rate limit delays the session's work, in `pay`. Its response budget (`Gate::answers`) bounds
-//! the memory of responses that clients have not read yet.
+//! Two limits of the group apply. The rate limit delays the session's work: `pay` charges a cost, and waits for that limit. The
+//! response budget (`Gate::answers`) bounds the memory of responses that clients have not read yet.
 
 mod access;
 mod delivery;
@@ -39,15 +39,15 @@ use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 use crate::groups::outage::Outage;
 
-/// The number of copies of a change that exist while it is encoded. A session that checked the budget for fewer would read the
-/// change repeatedly without being able to send it.
+/// The number of copies of a change that exist while it is encoded. A session that checked the budget for fewer copies would
+/// read the change repeatedly, and could never send it.
 const ENCODING_COPIES: usize = 2;
 /// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 /// The watch id of responses that concern no watcher, or all watchers.
 const NO_WATCHER: i64 = -1;
 
-/// The stream has ended: the client has disconnected, or was sent the final status.
+/// The error that reports the end of the stream: the client has disconnected, or was sent the final status.
 struct Ended;
 
 /// The state of one watch stream.
@@ -55,7 +55,7 @@ pub(super) struct Session<B> {
     /// The handle through which the session reads the group's state.
     gate: Gate<B>,
     group: GroupId,
-    /// Ties the stream to the name by which its client chose the group. It breaks if the group is renamed or deleted.
+    /// Ties the stream to the name by which its client chose the group. The binding *breaks* if the group is renamed or deleted.
     binding: Arc<Binding<B>>,
     /// The client's credentials.
     from: Credentials,
@@ -125,8 +125,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Serves the stream until the client disconnects, or must resume at another member. The client is sent to another member
-    /// even while a read hangs.
+    /// Serves the stream until the client disconnects, or must resume at another member. `evicted` reports the second case. It runs
+    /// beside the main loop, so that the stream ends even while a read hangs.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
@@ -139,7 +139,7 @@ impl<B: Backend> Session<B> {
     async fn run_loop(&mut self, mut requests: Streaming<WatchRequest>) {
         let dispatcher = Arc::clone(&self.dispatcher);
         let mut closed = pin!(dispatcher.closed());
-        // Fires each second while the group is out of service on this node.
+        // This signal fires each second while the group is out of service on this node.
         let outage_signal = self.gate.alarm(self.group);
         let mut progress_timer =
             // Four checks per interval, so that a notification is at most a quarter of an interval late.
@@ -206,8 +206,7 @@ impl<B: Backend> Session<B> {
         self.update_newest().await?;
         let wanted_id = request.watch_id;
         let mut watcher = Watcher::new(&request, self.newest);
-        // The reservation is for the watcher's memory. Without it `accounting` stays `None`, and `check_watcher` refuses the
-        // watcher.
+        // Reserve the watcher's memory. If that fails, `accounting` stays `None`, and `check_watcher` refuses the watcher.
         let reservation = self
             .gate
             .tenants()
@@ -218,11 +217,13 @@ impl<B: Backend> Session<B> {
                 reservation,
             )
         });
+        // `check_reader` returns the reason if the client may not read the watched keys.
         let refusal = match self.check_reader(&watcher).await? {
             // For a negative start revision, the error of `check_watcher` takes precedence.
             Some(refusal) if watcher.next >= 0 => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
         };
+        // A requested id of 0 lets the node choose the id.
         let id = match (&refusal, wanted_id) {
             (Some(_), _) => NO_WATCHER,
             (None, 0) => self.allocate_id(),
@@ -267,7 +268,8 @@ impl<B: Backend> Session<B> {
     /// Updates `newest` with the local replica's current revision.
     async fn update_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
-        // The state machine's methods that end in `_now` read only memory. `ask_on` uses a thread that may block on the disk.
+        // The state machine's methods that end in `_now` read only memory, and return `None` instead of blocking. `ask_on` uses a
+        // thread that may block on the disk. `Lane::Watches` selects the threads and the rate limit for watches.
         let newest = match self.gate.backend().machine().revision_now(group) {
             Some(newest) => Ok(newest),
             None => {
@@ -286,13 +288,14 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Updates `position` from the dispatcher, and collects the watchers that have a match up to it.
+    /// Updates `position` from the dispatcher, and activates the watchers that have a match up to that position. Ends the stream
+    /// if the binding is broken, or if authentication was enabled after a watcher was created.
     async fn refresh(&mut self) -> Result<(), Ended> {
         self.position = *self.positions.borrow_and_update();
         self.newest = self.newest.max(self.position);
-        let woken = self.watchers.collect_woken();
-        if woken > 0 {
-            self.pay(Cost::of_waking(woken)).await;
+        let woken_count = self.watchers.collect_woken();
+        if woken_count > 0 {
+            self.pay(Cost::of_waking(woken_count)).await;
         }
         match self.binding.check() {
             Ok(()) => self.end_if_auth_enabled().await,
@@ -303,8 +306,8 @@ impl<B: Backend> Session<B> {
     /// Sends some events to the watchers that are most behind, and then to those that are least behind. Returns whether more
     /// events can be sent at once.
     ///
-    /// If the group's state was replaced by an older one, a watcher can need revisions that this replica does not have yet. They
-    /// arrive through the log.
+    /// If the replica's state was replaced by an older state, a watcher can need revisions that the replica does not have yet. The
+    /// result is then false, and the session waits until those revisions arrive through the log.
     async fn send_events(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
@@ -320,6 +323,7 @@ impl<B: Backend> Session<B> {
                 .next_back()
                 .map_or(most_behind, |(_, watcher)| watcher.next);
             has_advanced = self.send_from(most_behind).await?;
+            // The first send may already have advanced the watchers at `least_behind`.
             if least_behind != most_behind
                 && self
                     .watchers
@@ -345,14 +349,14 @@ impl<B: Backend> Session<B> {
     /// Sends the requested progress notification, if all watchers have reached the position.
     async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
         let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
-        let synced = self
+        let synced_count = self
             .watchers
             .iter()
             .take_while(|(_, watcher)| is_synced(watcher))
             .count();
         // `of_looking` is the cost of checking this number of watchers.
-        self.pay(Cost::of_looking(synced)).await;
-        if synced < self.watchers.len() {
+        self.pay(Cost::of_looking(synced_count)).await;
+        if synced_count < self.watchers.len() {
             return Ok(());
         }
         self.progress_request = None;
@@ -383,6 +387,7 @@ impl<B: Backend> Session<B> {
                 .room_for(group, ENCODING_COPIES * CHUNK_BYTES)
                 .is_none()
         {
+            // The budget has refused the last events, and still cannot hold a full chunk. The read of the store is postponed.
             return self.wait_for_budget().await;
         } else {
             match self.read_store(from, needs_compaction_check).await {
@@ -412,7 +417,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Reads the changes in the ranges of the active watchers. Returns `None` if the response budget cannot hold them.
+    /// Reads the changes in the ranges of the active watchers from the store. Returns `None` if the response budget cannot hold
+    /// those changes. The inner error reports that `from` is compacted.
     async fn read_store(
         &mut self,
         from: i64,
@@ -472,7 +478,8 @@ impl<B: Backend> Session<B> {
         needs_compaction_check: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
-        // If the read was the strict one for new watchers, the other watchers at this revision may still be served from memory.
+        // If the failed read included the compaction check, only the watchers that need this check are cancelled. The other watchers
+        // at this revision may still be served from memory.
         let affected = self
             .watchers
             .active(from, from)
@@ -487,7 +494,7 @@ impl<B: Backend> Session<B> {
         Ok(())
     }
 
-    /// Ends a stream that needs a leader, once its group has had none for too long.
+    /// Ends a stream that needs a leader, once its group has been without a leader for too long.
     async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
@@ -532,7 +539,7 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Queues a response. Waits while the client has too many unread ones.
+    /// Queues a response. Waits while the client has too many unread responses.
     async fn send(&self, response: impl Into<EncodedResponse>) -> Result<(), Ended> {
         self.responses
             .send(Ok(response.into()))
@@ -545,8 +552,8 @@ impl<B: Backend> Session<B> {
         self.end(BackendError::Elsewhere(self.group).into()).await
     }
 
-    /// Ends the stream with `status`. If the group was renamed or deleted, which breaks the binding, that error is sent instead,
-    /// because it may be the cause of `status`.
+    /// Ends the stream with `status`. If the group was renamed or deleted, the broken binding's error is sent instead,
+    /// because the rename or deletion may be the cause of `status`.
     async fn end(&self, mut status: Status) -> Result<(), Ended> {
         if let Err(binding_broken) = self.binding.check() {
             self.cancel_all(binding_broken.message()).await?;
@@ -559,8 +566,8 @@ impl<B: Backend> Session<B> {
         Err(Ended)
     }
 
-    /// Cancels all watchers as compacted, which makes their clients list again. After UNAVAILABLE alone they would resume at
-    /// their revisions, which mean nothing in the next group of the same name.
+    /// Cancels all watchers with etcd's "compacted" response, which makes clients read their keys again. After UNAVAILABLE alone, the
+    /// clients would resume at their old revisions, which mean nothing in another group that takes over the name.
     async fn cancel_all(&self, reason: &str) -> Result<(), Ended> {
         for (id, _) in self
             .watchers

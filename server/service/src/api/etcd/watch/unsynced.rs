@@ -2,6 +2,7 @@
 //!
 //! Each such watcher registers a [`Wait`] for its key range. All waits share one scan of the history. When the scan finds a match,
 //! the wait ends: it moves to the [`Inbox`] of the watcher's session (the task that serves its stream), which sends the events.
+//! The group's dispatcher task reads the history, and passes the changed keys to this module.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -34,11 +35,11 @@ impl Unsynced {
         }
     }
 
-    /// Returns the revision at which the next scan starts: that of the newest wait if `is_newest`, and otherwise that of the
-    /// oldest. The caller alternates between both, so that a watcher that is slightly behind never waits for a long scan.
-    pub fn next_scan(&self, is_newest: bool) -> Option<i64> {
+    /// Returns the revision at which the next scan starts: the highest revision of any wait if `is_least_behind`, and otherwise the
+    /// lowest. The caller alternates between both, so that a watcher that is slightly behind never waits for a long scan.
+    pub fn next_scan(&self, is_least_behind: bool) -> Option<i64> {
         let mut revisions = self.waits.keys().map(|(next, _)| *next);
-        if is_newest {
+        if is_least_behind {
             revisions.next_back()
         } else {
             revisions.next()
@@ -66,7 +67,7 @@ impl Unsynced {
 
     /// Matches the waits in the revisions `from..next` against the keys that `changed` there. Returns the number of those waits.
     ///
-    /// A wait ends at its first match. It also ends when it has caught up, which means that the scan has passed
+    /// A wait ends at its first match. A wait also ends when it has caught up, which means that the scan has passed
     /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers.
     pub fn scan(
         &mut self,
@@ -77,7 +78,8 @@ impl Unsynced {
     ) -> usize {
         let (mut participating, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
-        // The final item has no key. It adds the waits that start after the last change.
+        // Each wait joins `participating` when the loop reaches its revision, so that it matches no earlier change. The final item has
+        // no key, and only adds the waits that start after the last change.
         for (revision, key) in keys.chain([(next - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
                 // The read has just found this revision in the history, so it is not compacted.
@@ -144,9 +146,9 @@ mod tests {
         assert_eq!(unsynced.scan(10, &changed, 20, 99), 3);
         assert_eq!(ended(), [(1, 11, false), (2, 14, false)]);
 
-        // The newest wait can be scanned before the oldest one.
+        // The wait that is least behind can be scanned before the wait that is most behind.
         assert_eq!(
-            [true, false].map(|is_newest| unsynced.next_scan(is_newest)),
+            [true, false].map(|is_least_behind| unsynced.next_scan(is_least_behind)),
             [Some(90), Some(1)]
         );
         unsynced.scan(90, &[], 100, 99);

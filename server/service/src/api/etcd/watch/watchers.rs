@@ -27,7 +27,7 @@ enum State {
     Waiting(u64),
     /// The dispatcher scans the history for the watcher's first event. The number identifies its wait at the dispatcher.
     Searching(u64),
-    /// The node has cancelled the watcher. Its id stays in use until the client cancels it too, as in etcd.
+    /// The node has cancelled the watcher. The watch id stays in use until the client also cancels the watcher, as in etcd.
     Ended,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Watcher {
     /// Whether the client has requested periodic progress notifications.
     pub wants_progress: bool,
     pub last_response: Instant,
-    /// Whether the watcher is still at the past revision that its client requested. It is cancelled if that
+    /// Whether the watcher is still at the past revision that its client requested. Such a watcher is cancelled if that
     /// revision is compacted.
     pub needs_compaction_check: bool,
     /// The watcher's event counter and memory reservation. The field is `None` until the session has created the watch.
@@ -48,7 +48,7 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    /// Creates a watcher that starts at the requested revision, or after `newest` if the request names none.
+    /// Creates a watcher that starts at the requested revision, or after the group's `newest` revision if the request names none.
     pub fn new(request: &WatchCreateRequest, newest: i64) -> Self {
         Self {
             filter: Arc::new(WatchFilter::of(request)),
@@ -186,7 +186,7 @@ impl Watchers {
 
     /// Marks the watchers whose waits have ended as active, and returns the number of those waits.
     ///
-    /// The caller must read the dispatcher's position first.
+    /// The caller must read the dispatcher's position first, so that all waits that ended up to that position are collected.
     pub fn collect_woken(&mut self) -> usize {
         let ended = std::mem::take(&mut *self.inbox.ended.lock());
         for wait in &ended {
@@ -202,7 +202,8 @@ impl Watchers {
         ended.len()
     }
 
-    /// Hands each active watcher that has caught up with the dispatcher over to it. The other watchers stay active.
+    /// Registers a wait at the dispatcher for each active watcher that has reached the dispatcher's position. The other watchers
+    /// stay active.
     pub fn wait_at_dispatcher(&mut self) {
         while let Some(&(next, id)) = self.active.last()
             && let Some(watcher) = self.all.get_mut(&id)

@@ -1,4 +1,5 @@
-//! Checks that the client of a watch stream may read the keys that it watches.
+//! Checks that the client of a watch stream may read the watched keys. The session, the task that serves the stream, runs these
+//! checks when it creates a watcher, and before it sends events.
 
 use multiraft_engine::types::Index;
 use multiraft_kv::Credentials;
@@ -18,7 +19,7 @@ pub(super) enum Admitted {
 }
 
 impl<B: Backend> Session<B> {
-    /// Returns the reason why the client may not read the watcher's range, or `None` if it may.
+    /// Returns the reason why the client may not read the watcher's range, or `None` if the read is permitted.
     ///
     /// A stream cannot replace its token, so the token stays valid while the stream is open. The permission is checked only
     /// once: as in etcd, a watcher continues after its role is revoked.
@@ -27,7 +28,7 @@ impl<B: Backend> Session<B> {
         watcher: &Watcher,
     ) -> Result<Option<String>, Ended> {
         let (group, opened_at) = (self.group, self.opened_at);
-        // Wait until the replica has caught up after its start, so that it knows the access rules.
+        // Wait until the replica has caught up after its start, so that it knows the access rules (users, roles and permissions).
         if let Err(status) = self.gate.await_current(group).await {
             return self.end(status).await.map(|()| None);
         }
@@ -45,6 +46,8 @@ impl<B: Backend> Session<B> {
         let Err(status) = checked.await else {
             return Ok(None);
         };
+        // A refusal of the client cancels only this watcher, with the reason formatted as a Go gRPC error. Any other error ends the
+        // whole stream.
         match status.code() {
             code @ (Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated) => {
                 let text = status.message();
@@ -56,7 +59,7 @@ impl<B: Backend> Session<B> {
 
     /// Ends a stream with unchecked watchers once the group has enabled authentication. The client must then watch again.
     ///
-    /// Otherwise: 1. a replica is paused during `auth enable`; 2. it admits a watcher without credentials before it catches
+    /// Otherwise: 1. a replica is paused during `auth enable`; 2. it accepts a watcher without credentials before it catches
     /// up; 3. that watcher receives all later secrets.
     pub(super) async fn end_if_auth_enabled(&self) -> Result<(), Ended> {
         if self.admitted == Admitted::ByRules || self.is_auth_disabled().await? {
@@ -71,8 +74,8 @@ impl<B: Backend> Session<B> {
         if self.gate.backend().machine().is_open(group) {
             return Ok(true);
         }
-        // `is_open` is only a fast path: it also returns false while the group's key index is loading and entries wait for it. The
-        // access rules are therefore queried directly.
+        // `is_open` is only a fast check that authentication is disabled. It also returns false while the group's key index is
+        // loading and log entries wait for that index. The access rules are therefore queried directly.
         let query = self.gate.ask_on(Lane::Watches, group, move |machine| {
             machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())

@@ -4,7 +4,7 @@
 //! same filter share their events, which are built in batches of whole revisions.
 //!
 //! The events count against the node's memory budget for responses, `gate.answers()`. If that budget is exhausted, the session
-//! drops all unsent events. Its watchers continue later from their current revisions.
+//! drops all unsent events. The watchers continue later from their current revisions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,9 +29,11 @@ const COMPARISONS_PER_YIELD: usize = 16 << 10;
 /// The events to send next, and the changes that follow them.
 struct EventBatch {
     events: Vec<Event>,
+    /// The encoded size of the keys and values in `events`.
     bytes: usize,
     /// The memory reservation for the keys' previous values, which a watcher can request with `prev_kv`.
     reservation: PartialResponse,
+    /// The changes that are not in this batch.
     rest: VecDeque<Arc<Change>>,
 }
 
@@ -65,19 +67,20 @@ impl EventBatch {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends `changes`, which cover the revisions `from..next`, to the active watchers. Each watcher gets those from its own next
-    /// revision on. Returns false if the response budget did not suffice for all.
+    /// Sends `changes`, which cover the revisions `from..next`, to the active watchers. Each watcher gets the changes from its own
+    /// next revision on. Returns false if the response budget was exhausted before all events were sent.
     pub(super) async fn send_changes(
         &mut self,
         from: i64,
         Changes { mut changes, next }: Changes,
     ) -> Result<bool, Ended> {
-        // No event after `self.position` is sent yet, so that all watchers reach that common revision.
+        // `self.position` is the last revision that the group's dispatcher has matched against the watched ranges. No later event is
+        // sent yet, so that all watchers reach that common revision.
         let next = next.min(self.position + 1);
         // The ids of the watchers, grouped by their filter and their next revision.
         let mut watcher_groups = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
         // Skip a watcher that starts after `from`, if its start revision may be compacted. Only a read that starts at that revision
-        // can tell.
+        // detects the compaction.
         let active = self.watchers.active(from, next - 1);
         for (id, watcher) in
             active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
@@ -89,7 +92,8 @@ impl<B: Backend> Session<B> {
         }
         changes.retain(|change| (from..next).contains(&change.revision.main));
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
-        // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys.
+        // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys. This step
+        // is skipped if several filters would need too many comparisons.
         if watcher_groups.len() == 1
             || watcher_groups.len() * changes.len() <= COMPARISONS_PER_YIELD
         {
@@ -158,7 +162,8 @@ impl<B: Backend> Session<B> {
         self.pending_cost.add(&self.tenant, cost).await;
     }
 
-    /// Sends one batch to the watchers `ids`. Returns the remaining changes, or `None` if the response budget is exhausted.
+    /// Sends one batch to the watchers `ids`, with `revision` in the response headers. Returns the remaining changes, or `None` if
+    /// the response budget is exhausted.
     async fn send_batch(
         &mut self,
         filter: &WatchFilter,
@@ -196,6 +201,7 @@ impl<B: Backend> Session<B> {
         for &id in ids {
             for part in &parts {
                 // Wait for the rate limit once per chunk, so that a stream with many watchers does not queue for each message.
+                // `tenant.bucket` is the group's token bucket, and `Lane::Watches` selects its rate limit for watches.
                 if bytes_since_wait >= CHUNK_BYTES {
                     self.tenant.bucket.wait(Lane::Watches).await;
                     bytes_since_wait = 0;
@@ -231,7 +237,8 @@ impl<B: Backend> Session<B> {
             reservation: self.gate.answers().begin(group),
             rest,
         };
-        // Try with the previous values that are in memory. If one is missing, continue on a thread that may read the store.
+        // `before_now` returns a key's previous version from memory. If a version is not in memory, the batch is completed on a
+        // thread that may read the store.
         let from_memory = batch.fill(|change| {
             if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
