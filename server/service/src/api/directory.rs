@@ -1,7 +1,7 @@
 //! `multiraft.cluster.v1.Directory`: the calls to the directory, the Raft group that holds the cluster's metadata.
 //!
-//! Any node accepts these calls. Its `agent`, a client of the directory's leader, forwards them. Most calls are sent as an
-//! [`Order`], which is the protobuf type for a command to that leader.
+//! Any node accepts these calls from an operator. The node's `agent`, its client for the directory's leader, forwards them. Most
+//! calls are sent as an [`Order`], which is the protobuf type for a command to that leader.
 
 use std::sync::Arc;
 
@@ -59,7 +59,7 @@ impl Directory for DirectoryService {
         listed.await.map(Response::new)
     }
 
-    /// Returns the replica moves that the directory's leader plans.
+    /// Returns the moves of replicas between nodes that the directory's leader plans.
     async fn plan(&self, request: Request<PlanRequest>) -> Reply<PlanResponse> {
         let order = Order::Plan(request.into_inner());
         let outcome = self.0.agent.submit(order).await?;

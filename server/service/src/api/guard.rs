@@ -1,9 +1,9 @@
 //! Middleware that checks the client's role for administrative calls, and writes the audit log.
 //!
-//! Who may administer a node depends on its mode:
-//! - A host of many groups gives each client a role: reader, writer or operator.
-//! - A node that replaces an etcd member serves one group. The user `root` of that group is the node's operator, or every
-//!   client while authentication is disabled.
+//! The node's mode decides which clients may administer the node:
+//! - A node that hosts many groups gives each client a role: reader, writer or operator.
+//! - A node that replaces an etcd member serves one group. The user `root` of that group is the node's operator. While
+//!   authentication is disabled, every client is an operator.
 //!
 //! The [`Gate`] knows the mode, the roles and each group's users, and performs the checks.
 
@@ -63,8 +63,9 @@ async fn authorize(
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
-        // An etcd member derives the role from its group's access rules, so it normally waits until they are up to date. The
-        // following calls skip that wait, so that they also work without a quorum.
+        // An etcd member derives the client's role from the users of its group (`node_auth_group`). The check therefore normally
+        // waits until the replica has caught up after its start. Reads, exports by a certified `root`, and the recovery of a
+        // leaderless group skip that wait, so that they also work without a quorum.
         let skips_catch_up = |group| {
             role == Role::Read
                 // A client whose certificate names `root` stays root under any access rules.
@@ -78,7 +79,7 @@ async fn authorize(
             if gate.is_starting_up() {
                 gate.startup_complete().await;
             }
-            gate.backend().catch_up(group).await?; // the check below must see the group's latest access rules
+            gate.backend().catch_up(group).await?; // the check below must not use a partly replayed state
         }
         return gate.check_role(head.extensions(), role);
     }
@@ -123,6 +124,7 @@ pub(crate) async fn guard(
     if !method.is_audited() || !tracing::enabled!(target: "audit", Level::INFO) {
         return next.run(request).await;
     }
+    // These two kinds of method belong to etcd's API: membership changes, and calls that are reserved for a group's `root`.
     let group =
         matches!(method.kind, Kind::Membership | Kind::GroupRoot).then(|| gate.group(&head).ok());
     let (client, from) = caller(extensions);
@@ -149,7 +151,7 @@ pub(crate) async fn guard(
         }
         Err(status) => status.into_http(),
     };
-    // A status in the headers has ended the call. A response stream reports its status only at its end.
+    // If the headers contain a status, the call has already ended. A response stream reports its status only at its end.
     match Status::from_header_map(response.headers()) {
         Some(status) => audit.end(status.code()),
         None if method.has_response_stream() => {
@@ -162,9 +164,11 @@ pub(crate) async fn guard(
     response
 }
 
-/// The audit record of a call. Dropping it logs the call's end, also if the client has disconnected.
+/// The audit record of a call. Dropping the record logs the call's end, even if the client has disconnected.
 struct Audit {
+    /// The name of the method.
     call: String,
+    /// The client's name, if the client has authenticated.
     client: Option<String>,
     /// The client's network address.
     from: Option<String>,
@@ -177,7 +181,8 @@ struct Audit {
 }
 
 impl Audit {
-    /// Records the request's message as JSON, and returns the request.
+    /// Records the request's message as JSON, and returns the request. `input` is the message's type. Nothing is recorded if
+    /// `input` is `None`.
     async fn record_request(
         &mut self,
         request: Request,
@@ -206,7 +211,7 @@ impl Audit {
         Ok(Request::from_parts(head, Body::from(body)))
     }
 
-    /// Sets the call's result. The record is then dropped, which logs it.
+    /// Sets the call's result. The record is then dropped, which logs the call's end.
     fn end(mut self, code: Code) {
         self.code = code;
     }

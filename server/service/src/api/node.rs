@@ -1,4 +1,4 @@
-//! `atomix.multiraft.v1.Node`: bootstraps, joins and leaves groups, and streams their events.
+//! `atomix.multiraft.v1.Node`: the calls that make a node create (bootstrap), join or leave a group, and a stream of its groups' events.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use crate::groups::events::EventHub;
 use crate::groups::events::feed::Lost;
 use crate::operations::lifecycle::{BootstrapMode, Lifecycle};
 
-/// The `Node` service of a running host.
-/// [`Lifecycle`] starts and stops the host's replicas.
+/// The `Node` service of a running node.
+/// [`Lifecycle`] starts and stops the node's replicas.
 pub struct NodeService(pub(crate) Lifecycle);
 
 impl NodeService {
-    /// Creates the service for `host`. Its `Watch` streams deliver `events`.
+    /// Creates the service for `host`, the Raft engine that runs the node's replicas. The service's `Watch` streams deliver `events`.
     pub fn new(host: Arc<Host<KvMachine>>, events: Arc<EventHub>) -> Self {
         Self(Lifecycle {
             host,

@@ -76,6 +76,8 @@ pub(crate) fn serve(
         .merge(streamed::router(&node.gate))
         .layer(guard);
     let console = console::router(routes.clone(), console);
+    // The dispatcher passes each request to its handler, or forwards the request to a node that can serve its group. KV calls
+    // bypass the router, because they are the most frequent.
     let dispatcher = Dispatcher {
         kv_service: Some(kv_service),
         router: routes
@@ -135,7 +137,7 @@ fn services(
 /// Tonic accepts any request, and the port supports HTTP/1.1 for the pages. Without this check:
 /// 1. an operator runs a node on their own machine;
 /// 2. they open a malicious web page;
-/// 3. its script posts to the node, which does not authenticate local clients.
+/// 3. the page's script posts to the node, which does not authenticate local clients.
 ///
 /// A browser cannot pass the check: it uses HTTP/2 only with TLS, and sends a preflight request before it uses gRPC's content type.
 async fn grpc_only(request: axum::extract::Request, next: Next) -> Response {

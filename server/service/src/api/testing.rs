@@ -1,4 +1,4 @@
-//! For tests: services on a loopback port, behind the dispatcher of a node.
+//! Test helpers that serve gRPC services on a loopback port. Requests pass through the same request dispatcher as on a real node.
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
 use std::convert::Infallible;
@@ -56,7 +56,7 @@ pub(crate) fn serve_dispatcher(
     ));
 }
 
-/// Serves a service, and connects to it. The client uses `host` as its authority, if one is given.
+/// Serves `service`, and returns a connection to it. If `host` is given, the client sends it as the HTTP/2 authority (host name).
 pub async fn connect<S>(service: S, host: Option<&str>) -> Channel
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 
 use multiraft_engine::types::{GroupId, Term};
 
-/// Groups, each with the term in which this node has led it.
+/// The groups that this node leads or has led, each with the Raft term of that leadership.
 pub(super) type Led = BTreeMap<GroupId, Term>;
 
-/// The state of a node's groups when its stop began.
+/// The state of a node's groups when the node began to stop. `V` identifies a version of a group's data.
 pub(super) struct Duties<V> {
     /// The groups that the node led at that time.
     pub led: Led,
@@ -22,7 +22,7 @@ pub(super) struct Duties<V> {
 
 impl<V: PartialEq> Duties<V> {
     /// Returns the groups to upload. `led` has the groups that the node leads at present. `version` returns a group's current
-    /// version, or `None` if that is unavailable, which counts as a change.
+    /// version, or `None` if the version is unavailable. An unavailable version counts as a change.
     pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
         led.retain(|group, _| {
             version(*group)

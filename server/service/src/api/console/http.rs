@@ -1,6 +1,8 @@
-//! Serves the web console's files, and its calls to the node's services: `POST /console/SERVICE/METHOD` with proto3 JSON.
+//! Serves the web console's static files, and the console's calls to the node's services:
+//! `POST /console/SERVICE/METHOD` with proto3 JSON. `api::router` adds these routes to the node's API port.
 //!
-//! The files contain no cluster data. Each call passes the same role checks and audit as a gRPC call.
+//! The files contain no cluster data. Each call passes the same audit as a gRPC call, and the same check of the client's role on the
+//! node (`Read`, `Write` or `Operate`).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,9 +25,9 @@ use crate::groups::route::{Authority, host_of};
 use crate::groups::{Backend, NodeParts};
 use crate::methods::console_paths;
 
-/// The path that returns the rows of the table of tenants (the owners of groups). No gRPC method provides them.
+/// The path that returns the rows of the console's table of tenants (the owners of groups). No gRPC method provides these rows.
 const TENANTS: &str = "/console/tenants";
-/// The path that returns the times to which a tenant's backup can be restored, given the id of one of its groups.
+/// The path that returns the times to which a tenant's backup can be restored, given the id of one of the tenant's groups.
 const RESTORE_POINTS: &str = "/console/restore-points/{group}";
 /// The name and the contents of each static file.
 const FILES: [(&str, &str); 15] = [
@@ -80,6 +82,7 @@ pub fn router(services: Router, console: Arc<Console>) -> Router {
     router.with_state((services, node))
 }
 
+/// Converts a gRPC error to an HTTP response with the error's text.
 fn error_response(status: &Status) -> Response {
     let code = match status.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
@@ -143,15 +146,15 @@ async fn restore_points(
     serve_json(console.node(), &head, console.restore_points(group)).await
 }
 
-/// Serves JSON that only the console reads.
+/// Serves JSON that has no gRPC method. The future `json` runs only after the request is authorized.
 async fn serve_json(
     node: &NodeParts,
     head: &Parts,
     json: impl Future<Output = Result<Bytes, Status>>,
 ) -> Response {
-    let admitted = authorize(node, head.uri.path(), head);
+    let authorized = authorize(node, head.uri.path(), head);
     // `check_node_port` refuses a request that has arrived on a port dedicated to a single group.
-    if let Err(status) = admitted.and_then(|()| check_node_port(&head.extensions)) {
+    if let Err(status) = authorized.and_then(|()| check_node_port(&head.extensions)) {
         return error_response(&status);
     }
     match json.await {

@@ -28,7 +28,7 @@ use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 use crate::groups::route::{DedicatedPort, metadata_from_query};
 
-/// A load balancer may check with `OPTIONS`. `GET` includes `HEAD`.
+/// The HTTP methods that the health pages accept. A load balancer may check with `OPTIONS`. `GET` includes `HEAD`.
 const METHODS: MethodFilter = MethodFilter::GET.or(MethodFilter::OPTIONS);
 
 /// Returns the routes of the pages, which reach groups through `gate`.
@@ -113,12 +113,13 @@ fn metrics_scope<B: Backend>(
         // A client with a role that selects no group gets the node's page.
         Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
-        // The page describes the selected group, or else the default one.
+        // Any other client with a role gets the page of the selected group, or else of the default group.
         Ok(()) => Ok((
             Some(gate.group_of_page(&metadata, extensions)?),
             includes_node_series,
         )),
-        // `resolve` also checks that the client may access the group. Its callback for a refusal is not needed here.
+        // For a client without a role, `resolve` checks that the client may access the group. The callback, which `resolve` runs on
+        // a refusal, is not needed here.
         Err(_) => Ok((
             Some(gate.resolve(&metadata, extensions, || {})?.group),
             false,
@@ -145,8 +146,8 @@ pub(super) async fn group_health<B: Backend>(
     let check = async {
         let group = group?;
         let is_serializable = query.has_pair("serializable=true");
-        // Liveness probes use the local check, because a restart helps neither a slow disk nor a replica that waits
-        // for its quorum.
+        // Liveness probes send `serializable=true`. They get only a local check, because a restart helps neither a slow disk nor a
+        // replica that waits for its quorum.
         if is_serializable {
             gate.backend().check_local(group)?;
         } else {
@@ -183,6 +184,7 @@ async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), 
     if gate.awaits_vote() {
         return Err(Status::unavailable("the member has no vote yet"));
     }
+    // `false` selects a linearizable read.
     gate.barrier(group, false).await.map(drop)
 }
 
@@ -219,7 +221,8 @@ pub(super) fn as_json(health: Result<(), Status>) -> Response {
     }
 }
 
-/// Serves `/livez`, which fails only if the node needs a restart. It passes without a group, and while a group awaits its state.
+/// Serves `/livez`, which fails only if the node needs a restart. The check passes even if the node has no replica of the
+/// group, or if the replica still awaits its state.
 async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
     let group = group_of(&gate, &request);
     let group = group.unwrap_or(gate.backend().routes().default);
@@ -240,8 +243,8 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 
 /// Returns the health of the node itself, which is what a load balancer asks for.
 ///
-/// Returns `None` if the check should apply to a group instead: the request selects one, a default group exists, or the node is not
-/// registered in a directory (the group that holds the cluster's metadata).
+/// Returns `None` if the check should apply to a group instead: the request selects a group, a default group exists, or the node is
+/// not registered in a directory (the group that holds the cluster's metadata).
 fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
     // The catalog is this node's copy of the cluster's metadata.
     let catalog = gate.backend().records().read();
@@ -250,6 +253,7 @@ fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(
         .default_group()
         .ok()
         .and_then(|group| gate.find(group).ok());
+    // A group exists if the catalog lists it as not deleted, or if this node has a readable replica of it.
     let exists = |group: GroupId| {
         catalog.group(group.0).is_some_and(is_live) || gate.backend().check_local(group).is_ok()
     };
@@ -259,13 +263,13 @@ fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(
     catalog.cluster().map(|_| check_node(gate))
 }
 
-/// Fails if clients should prefer other nodes.
+/// Fails if a load balancer should send clients to other nodes instead.
 pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     gate.backend().check_useful().map_err(Status::unavailable)
 }
 
-/// Fails if the disk hangs, which a read of an idle group would not detect. A full disk is reported as an alarm
-/// instead, as in etcd.
+/// Fails if the disk hangs, which a read of an idle group would not detect. A host of many groups fails only if load balancers
+/// should also avoid it. A full disk is reported as an alarm instead, as in etcd.
 fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     let stuck = NodeCondition::Stuck;
     if gate.backend().condition() != stuck {

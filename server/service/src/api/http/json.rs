@@ -20,7 +20,7 @@ use crate::methods::{self, PREFIX_BYTES};
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
-/// Calls the method at `path` with the JSON in `body`, and returns its response as JSON.
+/// Calls the method at `path` in `services` with the JSON in `body`, and returns the method's response as JSON.
 ///
 /// The only supported streaming method is the snapshot download. Its data is returned as raw bytes.
 pub(crate) async fn call(
@@ -47,7 +47,7 @@ pub(crate) async fn call(
             Body::from([&[0][..], &length, &message].concat()),
         ))
         .await;
-    // A gRPC status in the headers, instead of the trailers, means that the call has failed without a message.
+    // A gRPC status in the headers, instead of the trailers, means that the call has failed without a response message.
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }

@@ -1,4 +1,5 @@
-//! The pages that Prometheus scrapes: the node's, and one for each group.
+//! Builds the pages that Prometheus scrapes: one page for the node, and one for each group. Also serves the metrics port, which
+//! offers these pages and the health checks.
 //!
 //! The node's page includes etcd's series only for the default group, which serves the clients that select no group. The number of
 //! series therefore does not grow with the number of groups.
@@ -40,7 +41,7 @@ use crate::telemetry::process;
 /// The media type of the metrics pages.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// How long the series that count the groups are cached. It is also the timeout for a query to the engine, which may hang.
+/// How long the series that count the groups are cached. This is also the timeout for a query to the Raft engine, which may hang.
 const COUNT_PERIOD: Duration = Duration::from_secs(2);
 
 /// The sources of all series on the metrics pages.
@@ -133,11 +134,11 @@ impl Metrics {
 
     /// Serves a request on the metrics port.
     ///
-    /// A node is alive unless it needs a restart. It is ready once it has caught up after its start, as long as it serves or
-    /// forwards calls.
+    /// A node is alive (`/livez`) unless it needs a restart. A node is ready (`/readyz`) once it has caught up after its start, as
+    /// long as it serves or forwards calls.
     ///
-    /// `?group=` selects a group's metrics or health. Without it, `/health` reports on the default group if this node has a replica
-    /// of it, and otherwise on the node.
+    /// `?group=` selects a group's metrics or health. Without this parameter, `/health` reports on the default group if this node
+    /// has a replica of that group, and otherwise on the node.
     async fn respond(&self, uri: &Uri) -> Response {
         let (gate, query) = (&self.node.gate, health::Query::of(uri));
         let group_ref = crate::groups::route::group_in_query(uri);
@@ -187,7 +188,7 @@ impl Metrics {
         let mut register_sum = |name, help, value_of: &dyn Fn(&GroupSummary) -> u64| {
             registry.register(name, help, gauge(groups.iter().map(value_of).sum()));
         };
-        let bytes = |status: &GroupSummary| self.node.host.machine().bytes_now(status.group);
+        let bytes = |summary: &GroupSummary| self.node.host.machine().bytes_now(summary.group);
         register_sum("groups", "Groups with a replica here", &|_| 1);
         register_sum("groups_led", "Groups that this node leads", &|summary| {
             (summary.leader == Some(self.node.about.node)).into()
@@ -197,7 +198,7 @@ impl Metrics {
             "Groups whose replica here knows no leader",
             &|summary| summary.leader.is_none().into(),
         );
-        // A resting group is idle, and has stopped its heartbeats.
+        // A resting group is quiesced: it is idle, and has stopped its heartbeats.
         register_sum("groups_resting", "Groups without work", &|summary| {
             summary.is_resting.into()
         });
@@ -270,7 +271,7 @@ impl Metrics {
     /// Returns the series of the node's disk, memory, clock and certificates. `disk_space` holds the total and the free bytes.
     fn node(&self, disk_space: Option<(u64, u64)>) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
-        // Parsers of the classic text format refuse a page with the type `info`.
+        // `build_info` is a gauge, because parsers of Prometheus's classic text format refuse a page with the type `info`.
         let build = Family::<_, Gauge>::default();
         build
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
@@ -298,7 +299,7 @@ impl Metrics {
             ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
         );
         let usage = self.node.host.machine().usage();
-        // This node's memory status: its warning, and the groups that must stop growing (`stops`).
+        // This node's memory status has a warning if memory is low, and lists the groups that must refuse new data (`stops`).
         let memory = self.node.gate.admission.growth.own();
         for (name, help, value) in [
             (

@@ -1,4 +1,4 @@
-//! The HTTP pages beside the gRPC services.
+//! The HTTP endpoints that a node serves beside its gRPC services: health checks, metrics, and the web console's JSON calls.
 
 pub mod health;
 pub(crate) mod json;

@@ -1,4 +1,5 @@
 //! Serves the named health checks below `/livez` and `/readyz`, with etcd's query parameters `exclude` and `verbose`.
+//! Both the API port and the metrics port use these checks.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -25,7 +26,7 @@ enum Check {
     Voter,
 }
 
-/// Each check, with its page and its name: `/readyz/non_learner` runs one check, and `/readyz` runs all of that page.
+/// Each check, with its page and its name. `/readyz/non_learner` runs one check, and `/readyz` runs all checks of that page.
 const CHECKS: [(&str, &str, Check); 5] = [
     ("livez", "serializable_read", Check::Alive),
     ("readyz", "linearizable_read", Check::Quorum),
@@ -45,7 +46,7 @@ impl Check {
             }
         };
         match self {
-            // `Fenced` means that the node's log or store has failed.
+            // `check_local` checks that the local replica is readable. `Fenced` means that the node's log or store has failed.
             Self::Alive => match backend.check_local(group) {
                 Err(error @ BackendError::Fenced) => Err(error.into()),
                 Ok(_) | Err(_) => Ok(()),
@@ -66,7 +67,7 @@ impl Check {
     }
 }
 
-/// Runs the checks that the path selects. Responds with 404 if it selects none.
+/// Runs the checks that the path selects. Responds with 404 if the path selects no check.
 pub(in crate::api::http) async fn page<B: Backend>(
     gate: &Gate<B>,
     group: GroupId,
@@ -78,7 +79,8 @@ pub(in crate::api::http) async fn page<B: Backend>(
     for (page_name, name, check) in CHECKS {
         let is_selected_by_name = path.split_once('/') == Some((page_name, name));
         is_known_path |= is_selected_by_name || path == page_name;
-        // A node that does not run as an etcd member skips the voter check. Its learners are permanent members that serve clients.
+        // A node that hosts many groups, instead of replacing an etcd member, skips the voter check. On such a node, a learner is a
+        // permanent member that serves clients.
         let is_excluded = query.has_pair(&format!("exclude={name}"))
             || (check == Check::Voter && gate.mode().member().is_none());
         if is_selected_by_name || (path == page_name && !is_excluded) {

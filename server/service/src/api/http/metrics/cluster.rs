@@ -1,7 +1,8 @@
 //! Exports the metrics of the directory, the Raft group that holds the cluster's metadata.
 //!
 //! Each node that is registered ("enrolled") in the directory reports how current its copy of the metadata is. The directory's
-//! leader also reports on all nodes, groups and replica moves. It takes these figures from its status report, a [`SurveyResponse`].
+//! leader also reports on all nodes, groups and replica moves. The leader takes these figures from its status report,
+//! a [`SurveyResponse`].
 //!
 //! The number of series does not depend on the cluster's size.
 
@@ -37,7 +38,7 @@ impl ClusterMetrics {
         }
     }
 
-    /// Returns the current series. A node that is not enrolled has only those of the backup.
+    /// Returns the current series. A node that is not enrolled has only the series of its backup.
     pub(super) fn registry(&self) -> Registry {
         let node = &self.operations.node;
         let mut registry = Registry::with_prefix("multiraft");
@@ -72,9 +73,9 @@ impl ClusterMetrics {
     }
 }
 
-/// Registers the series that only the directory's leader has.
+/// Registers the series that only the directory's leader has. `stall` is the longest time for which a move has made no progress.
 ///
-/// The planner chooses the replica moves. A cell is a set of nodes that share groups.
+/// The planner is the part of the leader that chooses the replica moves. A cell is a set of nodes that share groups.
 fn register_leader_series(registry: &mut Registry, survey: &SurveyResponse, stall: Duration) {
     let is_paused = survey.cluster.is_some_and(|cluster| cluster.is_paused);
     for (name, help, value) in [
@@ -148,8 +149,8 @@ fn node_counts(survey: &SurveyResponse) -> Counts<2> {
     counts
 }
 
-/// Counts the groups that need a move and cannot get one, by the reason for the move. A survey lists at most a thousand of them,
-/// and the others count as `unlisted`.
+/// Counts the groups that need a replica move but cannot be moved, by the reason for the move. A survey lists at most a thousand
+/// such groups, and the others count as `unlisted`.
 fn blocked_group_counts(survey: &SurveyResponse) -> Counts<1> {
     let counts = Counts::default();
     let add = |reason: &str, count| {
@@ -171,7 +172,7 @@ fn blocked_group_counts(survey: &SurveyResponse) -> Counts<1> {
 struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
 
 impl Progress {
-    /// Records the current moves, and returns the longest time for which one of them has not changed.
+    /// Records the current moves, and returns the longest time for which any move has not changed.
     fn longest_stall(&mut self, moves: &[MoveState], now: Instant) -> Duration {
         let current = moves.iter().map(|state| {
             let move_and_percent = (state.r#move, state.percent);

@@ -1,4 +1,4 @@
-//! The metrics of one group, under the names that etcd's alerts and dashboard use.
+//! Builds one group's Raft, disk and network series for the metrics pages, under the names that etcd's alerts and dashboard use.
 //!
 //! The histograms of disk and round-trip times cover the whole node, because all groups share the log, the store
 //! and the connections.
@@ -43,7 +43,7 @@ pub(crate) struct Probes {
 }
 
 impl Probes {
-    /// Returns the histogram of a peer's round-trip times, and starts a probe if the last one is older than [`PROBE_PERIOD`].
+    /// Returns the histogram of a peer's round-trip times, and starts a probe if the last probe is older than [`PROBE_PERIOD`].
     fn round_trips(&self, node: &NodeParts, peer: NodeId, address: &PeerAddress) -> Histogram {
         let mut peers = self.peers.lock();
         let entry = peers.get(&peer).cloned();
@@ -81,7 +81,7 @@ impl Probes {
                 .lock()
                 .retain(|peer, _| current_peers.contains_key(peer));
             let traffic = node.transport.traffic();
-            // A group without a term has no replica on this node any more.
+            // Drop the traffic counters of groups that no longer have a replica on this node.
             traffic.retain(|group| node.events.has_replica(group));
         }
     }

@@ -1,4 +1,4 @@
-//! The metrics of one group's keys, watchers and requests, under etcd's names.
+//! Builds the series of one group's keys, watchers and requests for the metrics pages, under etcd's names.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,7 +34,8 @@ pub(super) async fn register(
         ),
     ];
     let (opened, closed) = counts.calls.started_and_ended("Watch");
-    // Even the counts here are gauges. The library appends `_total` to a counter's name, which would then differ from etcd's.
+    // Some of these values only rise, but are still registered as gauges. The library appends `_total` to a counter's name, and the
+    // name would then differ from etcd's.
     let mut gauges = vec![
         (
             "server_learner_promote_successes",
