@@ -18,7 +18,7 @@ pub struct Change {
     pub revision: Revision,
     /// The revision of the same key's previous change; zero if this is the first.
     pub previous: Revision,
-    /// The key after the change. A deletion has only `key` and `mod_revision`, as in etcd's events.
+    /// The key's value and metadata after the change. A deletion has only `key` and `mod_revision`, as in etcd's events.
     pub kv: KeyValue,
     /// The change as the store encodes it. The key and value in `kv` are slices of it, not copies.
     row: Bytes,
@@ -32,7 +32,7 @@ impl Change {
         Arc::new(change.expect("what was encoded decodes"))
     }
 
-    /// Decodes a stored row. Returns `None` if it is invalid.
+    /// Decodes a stored row. Returns `None` if the row is malformed, or if the revisions in it contradict `revision`.
     pub(crate) fn decode(revision: Revision, row: Bytes) -> Option<Self> {
         let (previous, kv) = decode_change(&row)?;
         let is_valid = kv.mod_revision == revision.main && previous < revision;

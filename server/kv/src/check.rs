@@ -1,6 +1,6 @@
 //! Stateless validation of requests before they are proposed, as in etcd (`server/etcdserver/api/v3rpc/key.go`).
 //!
-//! The machine repeats these checks when it applies an entry, because the log may hold requests that were never validated.
+//! The state machine repeats these checks when it applies an entry, because the log may hold requests that were never validated.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ pub const MAX_REQUEST_BYTES: usize = 3 << 19;
 pub const MAX_TXN_OPS: usize = 128;
 
 /// The maximum number of comparisons and operations in a transaction, including all nested ones. etcd enforces only
-/// [`MAX_TXN_OPS`], which allows millions through nesting. Such a transaction would block the other groups on its thread.
+/// [`MAX_TXN_OPS`], which allows millions through nesting. Applying such a transaction would block the other Raft groups that share
+/// the thread.
 pub const MAX_NESTED_TXN_OPS: usize = 32 * MAX_TXN_OPS;
 
 /// The limit that applies instead of [`MAX_NESTED_TXN_OPS`] if a node is configured to permit more than [`MAX_TXN_OPS`].
@@ -84,7 +85,7 @@ pub fn check_txn_within(request: &TxnRequest, max_ops: usize) -> Result<(), Refu
         MAX_NESTED_TXN_OPS
     };
     check_ops(request, max_ops, &mut total_ops_left)?;
-    // Collecting the changed keys fails if a branch changes a key twice.
+    // These calls are made only for their error: they fail if a branch changes a key twice.
     ChangedKeys::of(&request.success)?;
     ChangedKeys::of(&request.failure)?;
     Ok(())
@@ -128,11 +129,15 @@ fn check_ops(
     max_ops: usize,
     total_ops_left: &mut usize,
 ) -> Result<(), Refusal> {
-    let branches = request.success.len().max(request.failure.len());
-    let count = request.compare.len().max(branches);
-    let nested_max_ops = max_ops.checked_sub(count).ok_or(Refusal::TooManyOps)?;
-    let sum = request.compare.len() + request.success.len() + request.failure.len();
-    *total_ops_left = total_ops_left.checked_sub(sum).ok_or(Refusal::TooManyOps)?;
+    let longest_branch = request.success.len().max(request.failure.len());
+    let longest_list = request.compare.len().max(longest_branch);
+    let nested_max_ops = max_ops
+        .checked_sub(longest_list)
+        .ok_or(Refusal::TooManyOps)?;
+    let total_ops = request.compare.len() + request.success.len() + request.failure.len();
+    *total_ops_left = total_ops_left
+        .checked_sub(total_ops)
+        .ok_or(Refusal::TooManyOps)?;
     for compare in &request.compare {
         check_key(&compare.key)?;
     }
@@ -156,12 +161,13 @@ struct ChangedKeys<'a> {
 }
 
 impl<'a> ChangedKeys<'a> {
+    /// Collects the keys that `ops` change. Fails if a key is put twice, or is both put and deleted.
     fn of(ops: &'a [RequestOp]) -> Result<Self, Refusal> {
         let mut changed = Self::default();
         for op in ops {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-                // As in etcd, an unbounded range counts as empty here, so that one transaction can delete all keys of a group and
-                // put new ones.
+                // A `range_end` of one zero byte means that the range has no upper bound. As in etcd, such a range counts as empty
+                // here, so that one transaction can delete all keys of a group and put new ones.
                 if *delete.range_end != [0] {
                     changed.deleted.add(&delete.key, &delete.range_end);
                 }

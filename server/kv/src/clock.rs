@@ -1,4 +1,5 @@
-//! The agreed time: this machine's wall clock, unless a majority of the known clocks contradicts it.
+//! Computes the *agreed time*: this machine's wall clock, unless a majority of the cluster's known clocks contradicts it. The node
+//! uses this time to check the expiry of tokens and certificates. A background task supplies readings of the peers' clocks.
 //!
 //! A peer's clock reading is extrapolated with the monotonic clock, so the peers outvote a jump of the local wall clock at once.
 //! The readings are global to the process, like the wall clock. A process without readings uses its local time.
@@ -7,9 +8,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::RwLock;
 
-/// Clocks agree if they differ by at most this.
+/// Two clocks agree if they differ by at most this time.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
+/// The latest readings of the peers' clocks.
 static PEERS: RwLock<Vec<Reading>> = RwLock::new(Vec::new());
 
 /// A reading of a peer's wall clock, taken at some instant between a request and its response.
@@ -36,8 +38,9 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the time for which a peer votes. That is the local time if the reading may agree with it. Otherwise it is the latest
-    /// time that the peer's clock can show now.
+    /// Returns the time for which a peer votes. The instant of a reading is uncertain, so the peer's current time is known only as
+    /// an interval. The vote is the local time if that interval comes within `TOLERANCE` of it. Otherwise the vote is the end of
+    /// the interval.
     fn vote_of(self, peer: &Reading) -> Duration {
         let [earliest, latest] = [peer.responded_at, peer.requested_at]
             .map(|at| peer.shown + self.monotonic.duration_since(at));
@@ -49,7 +52,7 @@ impl LocalClocks {
     }
 
     /// Returns the local time, unless at least `quorum` peers are all ahead of it or all behind it. In that case the time moves
-    /// towards those peers, just until fewer than `quorum` of them are beyond it.
+    /// towards those peers, just far enough that fewer than `quorum` of them remain ahead of it or behind it.
     fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;
@@ -67,6 +70,7 @@ impl LocalClocks {
         self.corrected_by(peers, peers.len().div_ceil(2) + 1)
     }
 
+    /// Returns the local time minus the time of a majority of the peers.
     fn offset_seconds(self, peers: &[Reading]) -> f64 {
         // The quorum is a majority of the peers alone.
         self.wall.as_secs_f64() - self.corrected_by(peers, peers.len() / 2 + 1).as_secs_f64()
@@ -76,8 +80,8 @@ impl LocalClocks {
 impl Reading {
     /// Whether the peer's clock agrees with this machine's now.
     pub fn agrees(&self) -> bool {
-        let own = LocalClocks::read();
-        own.vote_of(self) == own.wall
+        let local_clocks = LocalClocks::read();
+        local_clocks.vote_of(self) == local_clocks.wall
     }
 }
 
@@ -118,6 +122,7 @@ mod tests {
             wall: seconds(500),
             monotonic: requested_at + seconds(10),
         };
+        // Each case has the peers' current times, the expected agreed time, and the expected offset, all in seconds.
         for (peers, agreed, offset) in [
             (&[][..], 500, 0.0),
             (&[900], 500, -400.0),

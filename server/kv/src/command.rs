@@ -16,8 +16,9 @@ use super::error::Refusal;
 
 /// The newest command format that this version can apply.
 ///
-/// A new kind of request, or a new field that affects the result, takes the next number. It is proposed to a group only once
-/// [`Formats::in_force`] has reached that number, because an older member would halt at it.
+/// A new kind of request, or a new field that affects the result, takes the next number. Such a command is proposed only once
+/// [`Formats::in_force`], the format that the group may use, has reached that number. A member of an older version would *halt* at
+/// the command: it would stop applying entries.
 ///
 /// Format 2 has large transactions and [`OptionChange`]s.
 ///
@@ -28,7 +29,7 @@ pub const FORMAT: u32 = 2;
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub enum OptionChange {
-    /// Sets the group's dedicated port; 0 removes it.
+    /// Sets the group's dedicated client port; 0 removes the port.
     Port(u16),
     /// A client raises or disarms an alarm.
     Alarm(AlarmRequest),
@@ -116,7 +117,7 @@ pub fn encode_options(change: OptionChange) -> Bytes {
     command.encode_to_vec().into()
 }
 
-/// Whether a payload is internal maintenance: a comparison of replicas or an automatic compaction.
+/// Whether a payload is internal maintenance ("upkeep"): a comparison of the replicas' checksums, or an automatic compaction.
 pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     matches!(
         decode_operation(payload),
@@ -127,8 +128,8 @@ pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     )
 }
 
-/// Encodes the request of a payload again, with another caller. A node uses this to repeat a proposal whose caller it had
-/// identified under outdated auth rules.
+/// Encodes the request of a payload again, with another caller. A node uses this to repeat a proposal if it had identified the
+/// caller under auth rules that have changed since.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     match decode_operation(payload)? {
         Some(Operation::Request {
@@ -169,8 +170,9 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // From here on, a decoding error returns `None`, which halts the replica. It must not return an error, which skips the entry: a
-    // replica that knows only format 1 halts at this entry, and the two replicas would behave differently.
+    // The payload is not a command of format 1, so a replica that knows only that format halts at this entry. If the payload does
+    // not decode as format 2 either, this replica must halt too, so the result is `None`. An error would make this replica skip the
+    // entry, and the two replicas would behave differently.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

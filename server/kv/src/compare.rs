@@ -4,13 +4,14 @@
 //!
 //! - A comparison of *digests* (checksums of the whole state) starts with two checks. Each member computes its digest when it
 //!   applies the first. The member that began the comparison reports its own digest in the second.
-//! - Earlier releases compare a *part* of the history, which is a range of revisions. The first check has the leader's hash.
+//! - A comparison of a *part* of the history (a range of revisions) is the kind that earlier releases begin. Its first check has
+//!   the leader's hash.
 //!
 //! Both kinds continue in the same way:
 //!
 //! ```text
 //! leader's hash ─▶ log ─▶ each member ─ has the same hash ─▶ reports nothing
-//!                               └ has another ─▶ reports it in the log, and then all others report theirs
+//!                               └ has a different hash ─▶ reports it in the log, and then all other members report theirs
 //! a member differs from a majority of the voters ─▶ that member gets the CORRUPT alarm
 //! all have reported, and no hash has a majority ─▶ every member gets the alarm, because the correct state is unknown
 //!                                                  (disconnected members first get some time to return)
@@ -18,10 +19,10 @@
 //! An operator decides whether to replace a member's state. An automatic replacement could destroy the last good copy, if a corrupt
 //! member has already spread its state to others.
 //!
-//! A comparison is repeated while members differ or have the alarm. The alarm ends for a member that matches the majority. Every
-//! member tracks the comparison from the log, so a new leader continues where the old one stopped.
+//! A comparison is repeated while members differ or have the alarm. A member disarms its alarm once its hash matches the majority.
+//! Every member tracks the comparison from the log, so a new leader continues where the old one stopped.
 //!
-//! This module does no I/O: hashes come from [`KvMachine`], and the caller carries out the decisions.
+//! This module does no I/O: hashes come from [`KvMachine`], and the node's corruption detection task carries out the decisions.
 //!
 //! `docs/internals/state.md#digests` describes how the alarm restricts a leader and its snapshots.
 //!
@@ -48,6 +49,7 @@ pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
 /// One member's view of the comparisons in all its groups.
 #[derive(Debug)]
 pub struct Comparisons {
+    /// This node's member id.
     member: u64,
     /// How long a comparison without a majority waits for the hashes of disconnected members.
     absence_timeout: Duration,
@@ -66,10 +68,11 @@ pub struct Attendance {
 /// The newest comparison of a group.
 #[derive(Debug)]
 struct Comparison {
-    /// The index of the entry that began it.
+    /// The log index of the check that began the comparison.
     begun_by: u64,
     /// The range of revisions that is compared.
     part: Part,
+    /// The numbers of voters and of connected members when the comparison began.
     attendance: Attendance,
     /// Whether the compared part ends at the newest revision.
     is_end: bool,
@@ -80,7 +83,7 @@ struct Comparison {
     /// The member that began a comparison of digests. It reports its hash first.
     initiator: Option<u64>,
     /// When the comparison's latest entry was applied.
-    at: Instant,
+    updated_at: Instant,
     /// When members were first found to differ in this part.
     differs_since: Option<Instant>,
 }
@@ -115,7 +118,7 @@ impl Comparison {
     fn new(
         begun_by: u64,
         check: &HistoryCheck,
-        at: Instant,
+        updated_at: Instant,
         differs_since: Option<Instant>,
     ) -> Self {
         Self {
@@ -133,7 +136,7 @@ impl Comparison {
             reported: BTreeMap::new(),
             own_hash: None,
             initiator: None,
-            at,
+            updated_at,
             differs_since,
         }
     }
@@ -156,13 +159,14 @@ impl Comparison {
     /// Whether members differ, and no further report is expected that could produce a majority.
     fn is_undecided(&self, absence_timeout: Duration) -> bool {
         let Attendance { voters, connected } = self.attendance;
-        let reported = self.reported.len();
+        let report_count = self.reported.len();
         let has_timed_out = self
             .differs_since
-            .is_some_and(|at| at.elapsed() >= absence_timeout);
+            .is_some_and(|since| since.elapsed() >= absence_timeout);
+        // All connected members must have reported. Disconnected voters are awaited only until the timeout.
         self.differs()
-            && reported >= connected as usize
-            && (reported >= voters as usize || has_timed_out)
+            && report_count >= connected as usize
+            && (report_count >= voters as usize || has_timed_out)
     }
 
     /// Returns the hash that a majority of the voters has reported. Learners do not count, because their data comes from a voter.
@@ -174,6 +178,7 @@ impl Comparison {
             .find(|hash| 2 * count(*hash) > voters.len())
     }
 
+    /// Whether any two reported hashes differ.
     fn differs(&self) -> bool {
         let mut hashes = self.reported.values();
         let first = hashes.next();
@@ -203,7 +208,8 @@ impl Comparisons {
         if check.begun_by != 0 && previous.is_some_and(|previous| begun_by < previous.begun_by) {
             return None; // the check belongs to an older comparison
         }
-        // A group that was created again under the same id has lower indexes than before.
+        // A check with another `begun_by` starts a new comparison. The new index may even be lower, if the group was deleted and
+        // created again under the same id.
         if previous.is_none_or(|previous| begun_by != previous.begun_by) {
             // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
             let repeated = previous
@@ -214,12 +220,12 @@ impl Comparisons {
         }
         let latest = self.groups.get_mut(&group)?;
         if begins_with_digests(check) {
-            // The state machine has replaced the check's hash with this member's own when it applied the entry.
+            // This check is not a report. When the state machine applied the entry, it replaced the hash with this member's own.
             (latest.own_hash, latest.initiator) = (Some(check.hash), Some(check.member));
         } else {
             latest.reported.insert(check.member, check.hash);
         }
-        latest.at = now;
+        latest.updated_at = now;
         if latest.differs() {
             latest.differs_since.get_or_insert(now);
         }
@@ -249,6 +255,8 @@ impl Comparisons {
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;
         if !reported.contains_key(&self.member) {
+            // A member normally sends no report. It must report if it began the comparison of digests, if another member has
+            // reported a different hash, or if a majority is needed to disarm an alarm.
             let must_report = is_alarmed
                 || comparison.initiator == Some(self.member)
                 || reported.values().any(|hash| *hash != own_hash)
@@ -310,7 +318,7 @@ impl Comparisons {
         if has_alarm || latest.differs() {
             Due::Again(latest.part.first)
         } else if latest.is_end {
-            Due::Done(latest.part.last, latest.at.elapsed())
+            Due::Done(latest.part.last, latest.updated_at.elapsed())
         } else {
             Due::Next(latest.part.last + 1)
         }

@@ -1,4 +1,7 @@
-//! The released names of methods that have a more descriptive name inside this crate. Each wrapper only forwards its call.
+//! Keeps the public method names of earlier releases, so that other crates still compile. Each wrapper only forwards its call to a
+//! method with a more descriptive name.
+//!
+//! A method whose name ends in `_now` never blocks. The parameter `needed` is the Raft log index that the group must have applied.
 
 use std::sync::Arc;
 
@@ -30,7 +33,7 @@ impl KvMachine {
     }
 
     /// Works like [`Self::changes`], for a watcher that has received all changes before `from`. That watcher also gets changes that
-    /// were compacted meanwhile, as long as they are in memory.
+    /// were compacted meanwhile, as long as they are in memory. The name means "the rest of the changes".
     pub fn rest(
         &self,
         id: GroupId,
@@ -59,8 +62,8 @@ impl KvMachine {
     /// Executes a read-only transaction without a log entry, after checking the sender's permissions. The group must have applied
     /// the entry `needed`.
     ///
-    /// Returns `None` if the group was compacted or replaced during the read; the transaction must then go through the log.
-    /// `should_continue` works as in [`Self::range_while`].
+    /// Returns `None` if the group was compacted, or replaced by a snapshot, during the read; the transaction must then go through
+    /// the log. `should_continue` can cancel the read by returning false, as in [`Self::range_while`].
     pub fn consult(
         &self,
         id: GroupId,
@@ -72,7 +75,8 @@ impl KvMachine {
         self.read_only_txn(id, needed, credentials, txn, should_continue)
     }
 
-    /// Works like [`Self::reach`], for a transaction that [`Self::consult`] executes. Only key visits count.
+    /// Works like [`Self::reach`], for a read-only transaction that [`Self::consult`] executes. Returns the key ranges whose cost
+    /// must be counted, or `None` if the transaction is cheap. The cost is only the number of keys visited.
     pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         self.reach_of_read_only_txn(id, txn)
     }
@@ -112,14 +116,16 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that are applied before it.
+    /// Whether the request can store more bytes than it carries. A put with `ignore_value` is an example. The amount then depends
+    /// on the requests that are applied before this one.
     pub fn multiplies(&self) -> bool {
         self.amplifies_writes()
     }
 }
 
 impl Comparisons {
-    /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
+    /// Records an applied *check*: a log entry through which the members of a group compare hashes of their states. Returns the
+    /// part of the history that this member must hash, unless its hash is already known.
     pub fn note(&mut self, applied: &AppliedCheck) -> Option<Part> {
         self.record_check(applied)
     }

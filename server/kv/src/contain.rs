@@ -1,4 +1,5 @@
-//! Panic isolation: a panic while one group's entry is applied halts that replica, and not the process.
+//! Panic isolation: a panic while one group's entry is applied stops only that group's replica, and not the process. The state
+//! machine applies each entry inside `contain_panic`.
 //!
 //! A half-applied entry has changed only the group's memory, which is discarded before any reader sees it. No partial change
 //! reaches the store. Any other panic ends the process through the program's panic hook, which calls [`is_contained`] to tell the

@@ -1,13 +1,13 @@
 //! The *digest* is a checksum of a group's state, which detects damaged rows and replicas that have diverged. It consists of two
 //! sums of row hashes: one over the changes of keys, and one over the *settings* (all other state, such as leases and users).
 //!
-//! A sum does not depend on the order of the rows or on the store's layout, and a write updates it by adding one row's hash.
-//! The sums are verified at these points:
+//! A *row* is one record of the on-disk store. A sum does not depend on the order of the rows or on the store's layout, and a write
+//! updates it by adding one row's hash. The sums are verified at these points:
 //!
 //! | Event | The sums are checked against |
 //! |---|---|
 //! | A group is loaded, also after a snapshot was installed | the sums stored in the same batch as its last rows |
-//! | A snapshot or an export is written | the sums in memory; the stream's checksum protects it from there on |
+//! | A snapshot or an export is written | the sums in memory; the stream's own checksum then protects the data |
 //! | A log entry tells the members to compare their states | the [`Digest::fingerprint`] of the other members |
 //!
 //! The hash functions must never change: the sums are stored, and members of different versions compare them.
@@ -48,12 +48,12 @@ pub(crate) struct Sum(pub u64);
 impl Sum {
     /// Returns the hash of a change whose row has this [`checksum`](crate::rows::checksum).
     pub fn of_change(revision: Revision, checksum: u32) -> Self {
-        let rest = u64::from(revision.sub) << 32 | u64::from(checksum);
-        let parts = [revision.main.to_le_bytes(), rest.to_le_bytes()];
+        let sub_and_checksum = u64::from(revision.sub) << 32 | u64::from(checksum);
+        let parts = [revision.main.to_le_bytes(), sub_and_checksum.to_le_bytes()];
         Self(xxh3_64(parts.as_flattened()))
     }
 
-    /// Returns the hash of a row of `settings`.
+    /// Returns the hash of one row of the settings.
     pub fn of_setting(key: &[u8], value: &[u8]) -> Self {
         Self(xxh3_64_with_seed(value, xxh3_64(key)))
     }

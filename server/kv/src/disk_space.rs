@@ -1,4 +1,4 @@
-//! Measures the free space of a file system.
+//! Measures the free space of a file system. The store uses this to refuse writes before its disk is full.
 
 use std::io;
 use std::path::Path;

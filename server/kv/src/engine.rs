@@ -1,7 +1,7 @@
-//! Connects the key-value machine to the Raft engine, by implementing the engine's [`StateMachine`] trait.
+//! Connects the key-value state machine to the Raft engine, by implementing the engine's [`StateMachine`] trait.
 //!
 //! Most methods only forward to [`KvMachine`]. The others keep a transient failure, such as a full disk or a lack of file
-//! descriptors, from being reported as an error that would halt the group or the node.
+//! descriptors, from being reported as an error that would stop the group's replica or the whole node.
 //!
 //! While the disk is full, entries are applied in memory, until the changes that are not yet on disk reach their memory limit.
 
@@ -61,7 +61,7 @@ impl StateMachine for KvMachine {
     }
 
     fn keeps_state(&self) -> bool {
-        true // in the store
+        true // the on-disk store keeps the state across restarts
     }
 
     fn is_upkeep(&self, command: &Bytes) -> bool {
@@ -70,6 +70,7 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
+        // This is the group's current size, which is read without blocking.
         self.bytes_now(group)
     }
 
@@ -86,13 +87,15 @@ impl StateMachine for KvMachine {
             }
             view => view?,
         };
-        // A corrupt state must not spread. A peer that installed it could help to outvote the last good replica in a comparison.
+        // A corrupt state must not spread. A peer that installed it could help to outvote the last good replica when the members
+        // compare their checksums.
         if self.is_corrupt(group) {
             return Ok(Box::new(FailingSnapshot(
                 "this member has the alarm CORRUPT",
             )));
         }
-        // A snapshot lacks the ages of the leases, so the leader must log them again for its receiver.
+        // A snapshot lacks the leases' ages (the times since their last renewals). The leader must log them again, so that the
+        // snapshot's receiver gets them.
         self.request_lease_checkpoint(group);
         Ok(Box::new(view))
     }
@@ -109,18 +112,19 @@ impl StateMachine for KvMachine {
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
-            // The disk is full. The engine repeats the restore once there is free space.
+            // The disk is full. This call waits until space is free again, and the error then makes the engine repeat the restore.
             Err(RestoreError::Machine(KvError::Store(error))) if error.is_retryable() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
                     ErrorKind::StorageFull,
                 )))
             }
-            done => done,
+            result => result,
         }
     }
 
     fn pause_for_shortage(&self) -> bool {
+        // A restore has failed for a transient reason. The result tells the engine to retry, unless the node is stopping.
         self.sleep_before_retry()
     }
 
@@ -133,6 +137,7 @@ impl StateMachine for KvMachine {
     }
 
     fn on_time(&self, leading: &Leading) -> Vec<(GroupId, Bytes)> {
+        // The engine calls this periodically, and proposes the returned commands, such as the expiries of leases.
         self.maintain_leases(leading)
     }
 

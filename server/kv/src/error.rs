@@ -1,5 +1,5 @@
-//! The crate's errors, grouped by the party that must act: the client ([`Refusal`]), the node ([`StoreError`]), or the caller of
-//! the state machine ([`KvError`]).
+//! The errors of the key-value state machine, grouped by the party that must act: the client ([`Refusal`]), the node
+//! ([`StoreError`]), or the caller of the state machine ([`KvError`]).
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -41,14 +41,14 @@ pub enum Refusal {
     /// [`MAX_NESTED_TXN_OPS`]: super::check::MAX_NESTED_TXN_OPS
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// The deletion exceeds the limit of [`MAX_DELETED_KEYS`] keys, which is raised on a node with more memory.
+    /// The deletion exceeds the limit of [`MAX_DELETED_KEYS`] keys. A node with more memory has a higher limit.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
         "multiraft: at most {MAX_DELETED_KEYS} keys, of {MAX_DELETED_BYTES} bytes together, can be deleted at once, or as many for each GiB of the node's --memory, and only as many as fit into half of it: raise --memory, or delete the range in parts"
     )]
     TooManyKeys,
-    /// The lease would have more than [`MAX_DELETED_KEYS`] keys, which its expiry must delete at once.
+    /// The lease would have more than [`MAX_DELETED_KEYS`] keys. The limit exists because an expiry deletes all of them at once.
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
@@ -140,8 +140,8 @@ pub enum StoreError {
     /// The store's directory cannot be created or read. Check its permissions and the free space.
     #[error("key-value store: its directory: {0}")]
     Directory(#[from] std::io::Error),
-    /// A row does not decode, because the disk has lost or changed bytes. The replica's state is rebuilt from its own snapshot or a
-    /// peer's.
+    /// A row (one record of the store) does not decode, because the disk has lost or changed bytes. The replica's state is rebuilt
+    /// from its own snapshot or a peer's.
     #[error("key-value store: group {group}: a damaged row in {keyspace}")]
     Damaged {
         /// The group that owns the row.
@@ -214,6 +214,7 @@ fn describe(error: &fjall::Error) -> String {
     io_cause(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
+/// Whether an error of the storage library means that stored bytes were lost or changed.
 fn is_damage(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     if let Some(cause) = io_cause(error) {
@@ -247,7 +248,7 @@ fn is_damage(error: &fjall::Error) -> bool {
     )
 }
 
-/// The error of a call to the machine.
+/// The error of a call to the state machine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages name the fields")]
@@ -286,7 +287,7 @@ pub enum KvError {
     /// The group's rows are being deleted. The group can be created again afterwards.
     #[error("group {0}: its data is being removed")]
     BeingRemoved(GroupId),
-    /// The group's rows are being replaced from a snapshot, or the group is waiting for one. Read later, or on another node.
+    /// The group's rows are being replaced from a snapshot, or the group is waiting for a snapshot. Read later, or on another node.
     #[error(
         "group {0}: its data is being restored from a snapshot; try again later, or ask another \
          node"
@@ -302,7 +303,7 @@ impl KvError {
 }
 
 impl From<KvError> for StateError<KvError> {
-    /// Classifies the error as a failure of one group or of the whole machine.
+    /// Classifies the error as a failure of one group or of the whole state machine.
     fn from(error: KvError) -> Self {
         match error {
             KvError::UnknownCommand { .. } => GroupError::NewerVersion(error.to_string()).into(),

@@ -1,16 +1,17 @@
-//! A *fence* is a log entry after which a group rejects its former name. After a *sealing* fence it rejects all clients.
-//! This module is internal.
+//! A *fence* is a log entry after which a group rejects its former name. After a *sealing* fence the group rejects all clients.
+//! This module encodes and evaluates fences, and is not part of the public API.
 //!
-//! The cluster's metadata group, the *directory*, maps names to groups. When a group is renamed or deleted, a fence is proposed to
-//! it, together with its new name.
+//! The cluster's metadata group, the *directory*, maps names to groups. When a group is renamed or deleted, a node proposes a fence
+//! to that group. The entry also carries the group's new name.
 //!
 //! A node routes a request by its own copy of the directory's records, which may be stale. Without a fence:
 //! 1. a node is paused, and the group `orders` is deleted and created again;
 //! 2. the node resumes, and accepts a put for `orders` before it has the new records;
-//! 3. the deleted group commits the put, and the new tenant has lost an acknowledged write.
+//! 3. the deleted group commits the put, so the new group `orders` lacks an acknowledged write.
 //!
 //! A command therefore carries the name to which it was addressed, and the group checks that name when it applies the entry. Only
-//! a group with a fence makes this check. A release that does not know fences halts at the first one, so replicas never disagree.
+//! a group with a fence makes this check. A release that does not know fences stops applying entries at the first fence, so
+//! replicas never disagree.
 
 use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};
@@ -23,8 +24,8 @@ pub fn admits(fence: Option<Fence>, name: &str, requested_name: Option<&str>) ->
         && requested_name.is_none_or(|requested_name| requested_name == name)
 }
 
-/// Whether a fence replaces the `current` one. Fences are ordered by the generation and revision of their directory record, so a
-/// delayed proposal cannot undo a newer fence.
+/// Whether a fence replaces the `current` one. Fences are ordered first by the directory's generation, which rises with each
+/// recovery of the directory, and then by the revision of the group's record. A delayed proposal thus cannot undo a newer fence.
 pub fn is_newer(fence: Fence, current: Option<Fence>) -> bool {
     current.is_none_or(|old| (old.generation, old.revision) < (fence.generation, fence.revision))
 }

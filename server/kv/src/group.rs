@@ -1,11 +1,13 @@
 //! The in-memory state of one group, and the operations that change it. Applying an entry changes a [`Group`], and reads and
-//! watchers are served from it. The machine keeps each group behind a lock.
+//! watchers are served from it. The state machine keeps each group behind a lock.
 //!
-//! A compaction only moves the first readable revision. A background *sweep* then removes the obsolete changes from the index of
-//! keys, in short steps. A *checkpoint* writes changes to the on-disk store; until then they are *unstored*.
+//! A *change* is one put or deletion of a key. A compaction only moves the first readable revision. A background *sweep* then
+//! removes the obsolete changes from the index of keys, in short steps. A *checkpoint* writes changes to the on-disk store; until
+//! then they are *unstored*.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
-//! checksum of a group's state: a sum of the hashes of its rows.
+//! checksum of a group's state: a sum of the hashes of its rows in the store. The *settings* are all rows other than changes of
+//! keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,27 +47,27 @@ impl CachedBytes {
     }
 }
 
-/// One group's share of [`CachedBytes`]. It is subtracted from the total when it is dropped.
+/// One group's share of [`CachedBytes`]. Dropping the share subtracts it from the total.
 #[derive(Debug)]
 struct GroupCachedBytes {
-    all: Arc<CachedBytes>,
+    total: Arc<CachedBytes>,
     bytes: usize,
 }
 
 impl GroupCachedBytes {
     fn add(&mut self, change: &Change) {
         self.bytes += change.bytes();
-        self.all.0.fetch_add(change.bytes(), Ordering::Relaxed);
+        self.total.0.fetch_add(change.bytes(), Ordering::Relaxed);
     }
 
     fn clear(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
-        self.all.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.total.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     fn subtract(&mut self, change: &Change) {
         self.bytes -= change.bytes();
-        self.all.0.fetch_sub(change.bytes(), Ordering::Relaxed);
+        self.total.0.fetch_sub(change.bytes(), Ordering::Relaxed);
     }
 }
 
@@ -81,7 +83,9 @@ pub(crate) struct Group {
     pub id: GroupId,
     /// A unique id of this in-memory instance. A read in several steps uses it to detect that a restore has replaced the group.
     pub instance_id: u64,
+    /// The applied index and its term, the newest revision, and the compacted revision.
     pub state: GroupState,
+    /// The index of keys. It has no entries while the group is idle and unloaded.
     pub keys: Keys,
     pub leases: Leases,
     /// The group's name; empty if it has none.
@@ -109,7 +113,7 @@ pub(crate) struct Group {
     /// The key after which the eviction of cached values continues.
     eviction_cursor: Option<Box<[u8]>>,
     cached: GroupCachedBytes,
-    /// The version at which the members last compared their checksums; `None` if they have not since the group was opened.
+    /// The state in which the members last compared their checksums; `None` if there was no comparison since the group was opened.
     compared_version: Option<Version>,
 }
 
@@ -139,7 +143,7 @@ impl Group {
             swept_revision: 0,
             eviction_cursor: None,
             cached: GroupCachedBytes {
-                all: cached,
+                total: cached,
                 bytes: 0,
             },
             compared_version: Some((state.revision, state.compacted, Sum::default())),
@@ -151,8 +155,8 @@ impl Group {
         Box::new(Self::new(id, GroupState::EMPTY, Arc::clone(cached)))
     }
 
-    /// Records a put or a deletion of the key `name`. `write` maps the key's current state, if it exists, to its new one.
-    /// `revision` must be newer than all earlier changes.
+    /// Records a put or a deletion of the key `name`. `write` gets the key's index entry if the key exists, and returns its new
+    /// value and metadata. `revision` must be newer than all earlier changes.
     pub fn record(
         &mut self,
         revision: Revision,
@@ -165,9 +169,9 @@ impl Group {
             let kv = write(key.filter(|key| key.is_live()));
             let previous = key.map_or_else(Revision::default, |key| key.previous(compacted));
             let change = new_change.insert(Change::new(revision, previous, &kv));
-            let mut key = Key::new(revision, &kv, change.row().len(), checksum(change.row()));
-            key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
-            key
+            let mut new_key = Key::new(revision, &kv, change.row().len(), checksum(change.row()));
+            new_key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
+            new_key
         });
         let change = new_change.expect("each record makes one");
         if change.is_deletion() {
@@ -252,7 +256,7 @@ impl Group {
         }
     }
 
-    /// Returns the summary that the next checkpoint will store.
+    /// Returns the summary row that the next checkpoint will store: the group's applied index, revisions, checksums and totals.
     pub fn summary(&self) -> Summary {
         Summary {
             state: self.state,
@@ -264,7 +268,7 @@ impl Group {
     }
 
     /// Returns the hash by which members compare their states. It is equal on all members after the same entry, whatever the
-    /// progress of their sweeps. During a sweep this visits every key that the sweep has not reached.
+    /// progress of their sweeps. During a sweep the call visits every key that the sweep has not reached.
     pub fn fingerprint(&self) -> u32 {
         self.swept_digest().fingerprint(self.state)
     }
@@ -354,11 +358,11 @@ impl Group {
     /// at the end of a pass over all keys.
     pub fn evict_values(&mut self) -> bool {
         let start = self.eviction_cursor.take();
-        let (last, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);
+        let (last_key, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);
         for change in values {
             self.cached.subtract(&change);
         }
-        self.eviction_cursor = last.filter(|_| self.has_cached_values());
+        self.eviction_cursor = last_key.filter(|_| self.has_cached_values());
         self.eviction_cursor.is_none()
     }
 }

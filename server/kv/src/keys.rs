@@ -1,7 +1,7 @@
-//! The in-memory index of a group's keys, with the revisions of each key's current and earlier changes.
+//! The in-memory index of a group's keys, with the revisions of each key's current and earlier changes (puts and deletions).
 //!
-//! The index is built from the group's rows when the group is first used, and is updated by each later change. It holds
-//! revisions, not values. Values are in the store, and a key's newest value may also be cached here.
+//! The index is built from the group's rows in the on-disk store when the group is first used, and is updated by each later change.
+//! It holds revisions, not values. Values are in the store, and a key's newest value may also be cached here.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
 //! checksum of a group's state: a sum of the hashes of its rows.
@@ -50,13 +50,18 @@ struct PastChange {
     checksum: u32,
 }
 
-const DELETION: u32 = 1 << 31;
+/// The bit of `PastChange::packed` that marks a deletion.
+const DELETION_BIT: u32 = 1 << 31;
 
 impl PastChange {
     fn new(revision: Revision, is_deletion: bool, bytes: u32, checksum: u32) -> Self {
         let Revision { main, sub } = revision;
-        let bytes = bytes.min(DELETION - 1);
-        let packed = if is_deletion { bytes | DELETION } else { bytes };
+        let bytes = bytes.min(DELETION_BIT - 1);
+        let packed = if is_deletion {
+            bytes | DELETION_BIT
+        } else {
+            bytes
+        };
         Self {
             main,
             sub,
@@ -76,11 +81,11 @@ impl PastChange {
     }
 
     fn is_deletion(&self) -> bool {
-        self.packed & DELETION != 0
+        self.packed & DELETION_BIT != 0
     }
 
     fn bytes(&self) -> u32 {
-        self.packed & !DELETION
+        self.packed & !DELETION_BIT
     }
 }
 
@@ -131,6 +136,7 @@ impl Key {
         self.visible(at).map(|visible| visible.bytes().into())
     }
 
+    /// Returns the put that a read at revision `at` sees, or `None` if the key did not exist then.
     fn visible(&self, at: i64) -> Option<PastChange> {
         let visible = if self.modified.main <= at {
             self.newest()
@@ -151,6 +157,7 @@ impl Key {
         self.modified
     }
 
+    /// Returns the key's newest change, in the same form as its earlier changes.
     fn newest(&self) -> PastChange {
         PastChange::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
@@ -215,21 +222,21 @@ impl Key {
         compacted: i64,
         obsolete_changes: &mut Vec<ObsoleteChange>,
     ) -> (u64, bool) {
-        let obsolete = self.obsolete_count(compacted);
-        let is_obsolete = obsolete > self.past.len();
+        let obsolete_count = self.obsolete_count(compacted);
+        let is_key_obsolete = obsolete_count > self.past.len();
         let mut bytes = 0;
-        for past in self.past.drain(..obsolete.min(self.past.len())) {
+        for past in self.past.drain(..obsolete_count.min(self.past.len())) {
             bytes += u64::from(past.bytes());
             obsolete_changes.push(past.into());
         }
-        if obsolete > 0 {
+        if obsolete_count > 0 {
             self.past.shrink_to_fit();
         }
-        if is_obsolete {
+        if is_key_obsolete {
             bytes += u64::from(self.bytes);
             obsolete_changes.push(self.newest().into());
         }
-        (bytes, is_obsolete)
+        (bytes, is_key_obsolete)
     }
 }
 
@@ -237,7 +244,7 @@ impl Key {
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     by_name: BTreeMap<Box<[u8]>, Key>,
-    /// The stored size of all retained changes, in bytes.
+    /// The stored size of all retained changes, in bytes. A change is *retained* until a compaction removes it from the index.
     bytes: u64,
     /// The sum of the hashes of the retained changes, which is their part of the digest.
     sum: Sum,
@@ -304,7 +311,7 @@ impl Keys {
         self.by_name.get_mut(key)
     }
 
-    /// Returns all keys of a span, including deleted ones.
+    /// Returns all keys of a span (one key or a range), including deleted ones.
     pub fn range<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a Key)> {
         // A single key is looked up directly, which is faster than a range.
         let (single_key, bounds) = match span {
@@ -321,21 +328,25 @@ impl Keys {
         self.range(span).filter(|(_, key)| key.is_live())
     }
 
-    /// Records a change that is newer than all earlier ones. `make` maps the key's current entry to its new one. Returns the old
-    /// entry, without its earlier changes.
+    /// Records a change that is newer than all earlier ones. `make_entry` maps the key's current entry to its new one. Returns the
+    /// old entry, without its earlier changes.
     ///
     /// The key is looked up only once: among ten thousand keys, the lookup costs more than the rest of a put's work on the index.
-    pub fn record(&mut self, name: &[u8], make: impl FnOnce(Option<&Key>) -> Key) -> Option<Key> {
+    pub fn record(
+        &mut self,
+        name: &[u8],
+        make_entry: impl FnOnce(Option<&Key>) -> Key,
+    ) -> Option<Key> {
         self.changes += 1;
         let Some(key) = self.by_name.get_mut(name) else {
-            let new = make(None);
+            let new = make_entry(None);
             self.name_bytes += name.len();
             self.bytes += u64::from(new.bytes);
             self.sum += new.newest().digest_hash();
             self.by_name.insert(name.into(), new);
             return None;
         };
-        let mut new = make(Some(key));
+        let mut new = make_entry(Some(key));
         self.bytes += u64::from(new.bytes);
         self.sum += new.newest().digest_hash();
         new.past = std::mem::take(&mut key.past);
@@ -347,7 +358,7 @@ impl Keys {
     }
 
     /// Removes the changes that are obsolete at `compacted` from up to `count` keys after `start`. Each key's changes are
-    /// appended to `obsolete_changes` in revision order. Returns the last key visited, if more may follow.
+    /// appended to `obsolete_changes` in revision order. Returns the last key visited, or `None` once no more keys can follow.
     pub fn compact(
         &mut self,
         start: Option<&[u8]>,
@@ -358,19 +369,19 @@ impl Keys {
         let mut obsolete_keys = Vec::new();
         let already_listed = obsolete_changes.len();
         let (mut last, mut bytes) = (None, 0);
-        for (at, (name, key)) in self
+        for (position, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
         {
             self.sum -= key.obsolete_sum(compacted);
-            let (removed_bytes, is_obsolete) = key.compact(compacted, obsolete_changes);
+            let (removed_bytes, is_key_obsolete) = key.compact(compacted, obsolete_changes);
             bytes += removed_bytes;
-            if is_obsolete {
+            if is_key_obsolete {
                 obsolete_keys.push(name.clone());
             }
-            if at + 1 == count {
+            if position + 1 == count {
                 last = Some(name.clone());
             }
         }
@@ -383,22 +394,22 @@ impl Keys {
         last
     }
 
-    /// Evicts the cached changes of up to `count` keys after `start`. Returns the last key visited, if more may follow, and the
-    /// evicted changes.
+    /// Evicts the cached changes of up to `count` keys after `start`. Returns the last key visited (`None` once no more keys can
+    /// follow), and the evicted changes.
     pub fn take_changes(
         &mut self,
         start: Option<&[u8]>,
         count: usize,
     ) -> (Option<Box<[u8]>>, Vec<Arc<Change>>) {
         let (mut last, mut taken) = (None, Vec::new());
-        for (at, (name, key)) in self
+        for (position, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
         {
             taken.extend(key.change.take());
-            if at + 1 == count {
+            if position + 1 == count {
                 last = Some(name.clone());
             }
         }

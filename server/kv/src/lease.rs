@@ -4,9 +4,9 @@
 //! since its last renewal. The leader measures the ages ([`clock`]), writes them to the log for later leaders ([`checkpoint`]),
 //! and proposes the expiry of overdue leases.
 //!
-//! An expiry entry names the newest renewal that the leader knew, and does nothing if there is a newer one. Otherwise: 1. a lease
-//! is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client was told that its
-//! lease is alive, but its keys are deleted.
+//! An expiry entry names the newest renewal that the leader knew, and does nothing if a newer renewal has been applied. Without
+//! this rule: 1. a lease is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client
+//! was told that its lease is alive, but its keys are deleted.
 
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
@@ -23,9 +23,10 @@ use super::rows::{SETTING_BYTES, Setting};
 const LEASE_BYTES: u64 = 320;
 /// The memory of an attached key, apart from its name.
 const ATTACHED_KEY_BYTES: u64 = 40;
-/// The memory of the first B-tree node of a lease's key set.
+/// The memory of the first B-tree node of a lease's key set, in bytes.
 const KEY_SET_BYTES: u64 = 192;
-/// The number of keys in a lease whose deletion needs no memory set aside. Even the smallest node has that much to spare.
+/// The memory estimate of a lease leaves out the cost of deleting this many of its keys. Even the smallest node has enough spare
+/// memory for their deletion.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
 /// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
@@ -50,7 +51,7 @@ impl Lease {
     /// node cannot refuse an expiry when memory is short.
     fn memory_bytes(&self) -> u64 {
         let keys = self.keys.len() as u64;
-        // An empty set allocates no node.
+        // An empty set allocates no B-tree node.
         let key_set_bytes =
             keys.min(1) * KEY_SET_BYTES + keys * ATTACHED_KEY_BYTES + self.key_bytes;
         let deletion_bytes = keys.saturating_sub(FREELY_DELETED_KEYS) * DELETED_KEY_BYTES;
@@ -84,7 +85,7 @@ impl Leases {
         self.all.get(&id)
     }
 
-    /// Returns a lower bound for the remaining time of a lease. It is valid only if this node leads the current term.
+    /// Returns a lower bound for the remaining time of a lease. The bound is valid only if this node leads the current term.
     pub fn remaining(&self, lease: &Lease) -> Duration {
         let age = self.clock.age(lease, self.clock.longest_tenure());
         lease.ttl_duration().saturating_sub(age)
@@ -127,7 +128,7 @@ impl Leases {
         Some(lease.ttl)
     }
 
-    /// Returns the row that stores a lease.
+    /// Returns the row that stores a lease. A `Setting` is a stored row that is not a key.
     pub fn setting(&self, id: i64) -> Option<Setting> {
         let Lease {
             ttl, renewal_index, ..

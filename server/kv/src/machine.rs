@@ -1,10 +1,11 @@
-//! [`KvMachine`] holds all groups of a node. It applies their committed entries, and serves reads and watchers.
+//! [`KvMachine`], the key-value state machine, holds all Raft groups of a node. It applies their committed entries, and serves
+//! reads and watchers.
 //!
 //! Each node has one machine. Unless its documentation says otherwise, a method may wait for the store, so async code must call
 //! it from a blocking thread. The entries of a group must arrive in index order, and one call may carry entries of many groups.
 //!
 //! This file has the machine's shared state, and starts and stops its background threads. Each submodule adds the methods for one
-//! task; `lib.rs` lists them in reading order.
+//! task; `lib.rs` lists the main ones in reading order.
 //!
 //! Each group has a *slot*, which holds its in-memory state and its locks. Entries are applied to that state, and their changes are
 //! *unstored* until a *checkpoint* writes them to the on-disk store. A group's *index* is its in-memory map from keys to
@@ -89,8 +90,8 @@ const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 /// Limits of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvConfig {
-    /// The limit for the cached values of recently written or read keys, in bytes, across all groups. The store's block cache
-    /// takes a further eighth of this, and serves old revisions and evicted values.
+    /// The limit for the cached values of recently written or read keys, in bytes, across all groups. The store's block cache comes
+    /// on top, and has an eighth of this size. It serves old revisions and evicted values.
     pub cache_bytes: u64,
     /// This node's member id in its groups. The machine refuses reads of a group in which this member has the CORRUPT alarm.
     pub member: u64,
@@ -121,7 +122,7 @@ pub struct ApplyOutcome {
 pub enum Response {
     /// The entry has no result: it is a no-op or a membership change, or it sets the group's port.
     None,
-    /// The entry was applied before, or is deferred until its group is loaded. No client waits for its result.
+    /// The entry was applied before, or is queued until its group's index is loaded. No client waits for its result.
     Skipped,
     /// A key was set.
     Put(PutResponse),
@@ -152,7 +153,7 @@ pub enum Response {
 /// The key-value machine of a node.
 pub struct KvMachine {
     inner: Arc<Inner>,
-    /// The background threads: the scheduler, the scrubber and the worker pools.
+    /// The background threads: the scheduler, the scrubber (which verifies the store's files) and the worker pools.
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -179,12 +180,13 @@ struct Inner {
     unstored_bytes: Arc<AtomicUsize>,
     /// This node's member id.
     member: u64,
-    /// Publishes the applied entries of consistency checks.
+    /// Publishes the applied *checks*: log entries through which the members of a group compare hashes of their states.
     checks: broadcast::Sender<AppliedCheck>,
     /// The groups that applied a check while `checks` had no receiver.
     missed_checks: corruption::MissedChecks,
+    /// The lease expiries that were proposed recently, so that they are not proposed again at once.
     pending_expiries: Mutex<PendingExpiries>,
-    /// Returns whether a group's leases are paused.
+    /// Returns whether a group's leases are paused: they do not age, because clients cannot reach the group yet.
     lease_pause_filter: OnceLock<Box<dyn Fn(GroupId) -> bool + Send + Sync>>,
     /// Returns whether indexes of this total size, in bytes, exceed the node's memory.
     exceeds_memory: OnceLock<Box<dyn Fn(u64) -> bool + Send + Sync>>,
@@ -264,8 +266,8 @@ impl KvMachine {
             inner,
             threads: Vec::new(),
         };
-        // `kv-keeper` runs the scheduler, `kv-flusher` writes checkpoints, and `kv-tidier` collects garbage. The size of each pool
-        // follows the number of cores, within fixed bounds.
+        // `kv-keeper` runs the scheduler, `kv-loader` builds indexes, `kv-flusher` writes checkpoints, and `kv-tidier` collects
+        // garbage. The size of each pool follows the number of cores, within fixed bounds.
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         machine.spawn("kv-keeper", 1, Inner::run_scheduler)?;
         machine.spawn("kv-scrubber", 1, Inner::scrub)?;
@@ -312,8 +314,8 @@ impl KvMachine {
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns the index of the group's last applied entry, after which a replay starts. It is zero if nothing is applied, or
-    /// while a snapshot is being installed.
+    /// Returns the log index of the group's last applied entry, after which a replay starts. The result is zero if nothing is
+    /// applied, or while a snapshot is being installed.
     pub fn applied(&self, group: GroupId) -> Result<Index, KvError> {
         if let Some(slot) = self.inner.find_slot(group) {
             match &*slot.memory.read() {
@@ -378,7 +380,8 @@ impl Inner {
         slot.is_some_and(|slot| slot.is_loaded.load(Ordering::Relaxed))
     }
 
-    /// Runs `work` on a group whose index is loaded, to change caches or bookkeeping. Does not wait for a load in progress.
+    /// Runs `work` on a group whose index is loaded, to change caches or bookkeeping. Returns `None` if the index is not loaded,
+    /// and does not wait for a load in progress.
     fn with_loaded_group<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let slot = self.find_slot(id)?;
         if !slot.is_loaded.load(Ordering::Relaxed) {

@@ -19,8 +19,8 @@ use crate::rows::{Revision, RowKind, Setting};
 use crate::span::Span;
 use crate::store::{View, damaged_row};
 
-/// The growth of an index between two memory reservations, in bytes. A smaller index needs no reservation.
-const STEP_BYTES: usize = 1 << 20;
+/// A load reserves memory each time the index has grown by this many bytes. An index below this size needs no reservation.
+const RESERVATION_STEP_BYTES: usize = 1 << 20;
 
 impl Group {
     /// Reads a stored group without its index. Returns `None` if the store has no checkpoint (saved state) of the group.
@@ -77,30 +77,33 @@ impl Group {
         reserve_memory: impl Fn(u64) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let damaged = || damaged_row(self.id, RowKind::Revision);
-        let (mut keys, mut last) = (Keys::default(), None);
-        let mut next_reservation_at = STEP_BYTES;
-        // A head is the row of one change, without a long value. The index needs no values.
+        let (mut keys, mut last_revision) = (Keys::default(), None);
+        let mut next_reservation_at = RESERVATION_STEP_BYTES;
+        // A long change is stored as two rows: a *head* with the key and its metadata, and the value. The index needs no values, so
+        // only the heads and the short changes are read.
         for row in view.heads(Revision::default()) {
             let (revision, row) = row?;
             let head = Head::decode(&row).ok_or_else(damaged)?;
             let checksum = head.checksum.ok_or_else(damaged)?;
+            // A change must not be newer than the group, must be stored under its own revision, and must follow its predecessor.
             if revision.main > self.state.revision
                 || head.kv.mod_revision != revision.main
                 || head.previous >= revision
             {
                 return Err(damaged());
             }
-            let key = |_: Option<&Key>| Key::new(revision, &head.kv, head.bytes, checksum);
-            keys.record(&head.kv.key, key);
-            last = Some(revision);
+            let make_entry = |_: Option<&Key>| Key::new(revision, &head.kv, head.bytes, checksum);
+            keys.record(&head.kv.key, make_entry);
+            last_revision = Some(revision);
             if keys.memory_bytes() > next_reservation_at {
                 reserve_memory(keys.memory_bytes() as u64 + self.leases.memory_bytes())?;
-                next_reservation_at = keys.memory_bytes() + STEP_BYTES;
+                next_reservation_at = keys.memory_bytes() + RESERVATION_STEP_BYTES;
             }
         }
-        if !self.state.matches_last_change(last) {
+        if !self.state.matches_last_change(last_revision) {
             return Err(damaged());
         }
+        // `self.keys` is still the placeholder, which has the checksum from the summary row.
         if keys.sum() != self.keys.sum() {
             return Err(StoreError::Mismatch { group: self.id });
         }
@@ -111,8 +114,8 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the index and the values out of a group whose changes are all stored. They are returned so that the caller can free
-    /// them after it has released the group's lock.
+    /// Takes the index and the cached values out of a group whose changes are all stored. They are returned so that the caller can
+    /// free them after it has released the group's lock.
     #[must_use]
     pub fn unload_keys(&mut self) -> impl Sized + use<> {
         let unloaded = Keys::unloaded(self.summary());

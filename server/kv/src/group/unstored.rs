@@ -6,14 +6,17 @@ use multiraft_engine::types::Index;
 ///
 /// An *edit* is a change of the group's state, such as a put. An entry that only advances the applied index is not an edit.
 ///
-/// Edits must be stored before the group's in-memory index of keys is unloaded. Replaying them from the log would need that index,
-/// or would delay a restart.
+/// Edits must be stored before the group's in-memory index of keys is unloaded. Otherwise a restart would replay them from the log,
+/// and would be delayed by loading that index.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unstored {
+    /// The number of edits since the group was opened.
     edits: u64,
     /// The value of `edits` after the last edit that changed a name, a user, a role, an alarm or the group's options.
     urgent_edit: u64,
+    /// The number of those edits that the store has.
     stored_edits: u64,
+    /// The applied index that the store has.
     stored_applied: Index,
 }
 
@@ -42,10 +45,12 @@ impl Unstored {
         self.edits
     }
 
+    /// Whether any edit is not stored yet.
     pub fn has_edits(self) -> bool {
         self.edits > self.stored_edits
     }
 
+    /// Whether an urgent edit is not stored yet.
     pub fn is_urgent(self) -> bool {
         self.urgent_edit > self.stored_edits
     }

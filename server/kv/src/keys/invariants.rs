@@ -4,7 +4,8 @@ use super::Keys;
 
 impl Keys {
     /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
-    /// `revision` is the group's newest revision. `swept_revision` is the revision up to which obsolete changes were removed.
+    /// A change is obsolete if a compaction has made it unreadable. `revision` is the group's newest revision. `swept_revision` is
+    /// the revision up to which obsolete changes were removed.
     pub(crate) fn check_invariants(&self, revision: i64, swept_revision: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {
@@ -17,10 +18,10 @@ impl Keys {
             if let Some(cached) = &key.change {
                 assert!(key.is_live() && cached.revision == key.modified, "{key:?}");
             }
-            let mut last = None;
+            let mut previous = None;
             for change in key.past.iter().chain([&key.newest()]) {
-                assert!(last < Some(change.revision()), "out of order: {key:?}");
-                last = Some(change.revision());
+                assert!(previous < Some(change.revision()), "out of order: {key:?}");
+                previous = Some(change.revision());
                 counted.changes += 1;
                 counted.bytes += u64::from(change.bytes());
                 counted.sum += change.digest_hash();

@@ -4,8 +4,8 @@
 //! leader continues from there. Without a checkpoint, leases get more time, never less.
 //!
 //! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version
-//! that does not know these fields applies the entry as a no-op. A checkpoint is therefore not part of the replicated state, and is
-//! left out of snapshots and of the state's checksum.
+//! that does not know these fields applies the entry as a no-op. Replicas may thus differ in the checkpoints that they know. A
+//! checkpoint is therefore not part of the replicated state, and is left out of snapshots and of the state's checksum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,12 +28,13 @@ pub(crate) struct LeaseCheckpoint {
     /// The term in which the ages were measured.
     #[prost(uint64, tag = "16")]
     term: u64,
-    /// The ages, sorted by descending index.
+    /// The ages, sorted by the descending log index of the last renewal.
     #[prost(message, repeated, tag = "17")]
     buckets: Vec<AgeBucket>,
 }
 
-/// A lower bound for the age of the leases that were last renewed at or before `index`, and after the next bucket's index.
+/// A lower bound for the age of the leases that were last renewed at or before the log index `index`, and after the next bucket's
+/// index.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct AgeBucket {
     #[prost(uint64, tag = "1")]
@@ -51,6 +52,7 @@ impl LeaseCheckpoint {
             let min_age = min_ages.entry(index).or_insert(age);
             *min_age = age.min(*min_age);
         }
+        // The newest renewals come first. A lease joins the last bucket if their ages are close, and a bucket keeps its lowest age.
         let mut buckets = Vec::<AgeBucket>::new();
         for (index, age_millis) in min_ages.into_iter().rev() {
             let tolerance = RESOLUTION_MILLIS.max(age_millis / PRECISION);
@@ -65,8 +67,9 @@ impl LeaseCheckpoint {
         Self { term, buckets }
     }
 
-    /// Decodes the checkpoint in an entry of this term. A checkpoint that was forwarded to a later leader is ignored, because that
-    /// leader may already have promised a client more time than the checkpoint would leave.
+    /// Decodes the checkpoint in a log entry whose term is `term`. Returns `None` if the ages were measured in another term. Such a
+    /// proposal was forwarded to a later leader. It is ignored because that leader may already have promised a client more time
+    /// than the checkpoint would leave.
     pub fn in_entry(payload: &[u8], term: Term) -> Option<Self> {
         let checkpoint = Self::decode(payload).ok()?;
         (checkpoint.term == term.0).then_some(checkpoint)
@@ -90,6 +93,7 @@ impl LeaseCheckpoint {
         row
     }
 
+    /// Decodes a row of the store. Returns `None` if the row is damaged.
     pub fn from_row(row: &[u8]) -> Option<Self> {
         let (message, crc) = row.split_last_chunk()?;
         let is_valid = crc32fast::hash(message).to_le_bytes() == *crc;

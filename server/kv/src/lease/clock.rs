@@ -1,11 +1,11 @@
 //! Measures the ages of a group's leases. The age is the time since the last renewal during which the group had a leader.
 //!
-//! Only the leader's clock counts. In each term it starts from the last [`LeaseCheckpoint`], a log entry with the ages so far. So the
-//! time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which prolongs the
-//! leases.
+//! Only the leader's clock counts. In each term the leader starts from the last [`LeaseCheckpoint`], a log entry with the ages so
+//! far, so the time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which
+//! prolongs the leases.
 //!
-//! A new leader does not use the time that it measured as a follower. Otherwise: 1. node A restarts and is elected; 2. it reports
-//! a lease's remaining TTL from the last checkpoint; 3. node B, which kept running and has measured more time, takes over;
+//! A new leader does not use the time that it measured as a follower. Without this rule: 1. node A restarts and is elected; 2. it
+//! reports a lease's remaining TTL from the last checkpoint; 3. node B, which kept running and has measured more time, takes over;
 //! 4. B expires the lease earlier than A has reported.
 
 use std::time::{Duration, Instant};
@@ -24,6 +24,7 @@ const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 pub(crate) struct Clock {
     /// When this node applied the first entry of the current term, or loaded the group.
     term_started_at: Instant,
+    /// The last applied checkpoint.
     checkpoint: LeaseCheckpoint,
     /// When this node applied the checkpoint.
     checkpointed_at: Instant,
@@ -73,7 +74,8 @@ impl Clock {
         }
     }
 
-    /// Takes the checkpoint if it has yet to be written to the store. The caller must write it, or call [`Self::mark_unstored`].
+    /// Returns a copy of the checkpoint if it has yet to be written to the store, and marks it as stored. The caller must write it,
+    /// or call [`Self::mark_unstored`].
     pub fn take_unstored(&mut self) -> Option<LeaseCheckpoint> {
         std::mem::take(&mut self.is_unstored).then(|| self.checkpoint.clone())
     }
@@ -116,20 +118,21 @@ impl Clock {
     /// - its age in the checkpoint, plus the part of the tenure after the checkpoint;
     /// - the part of the tenure after its renewal.
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
-        let logged = self.checkpoint.age(lease.renewal_index);
-        let logged = logged.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
+        let logged_age = self.checkpoint.age(lease.renewal_index);
+        let age_from_checkpoint =
+            logged_age.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
         tenure
             .after(lease.renewed_at)
-            .max(logged.unwrap_or_default())
+            .max(age_from_checkpoint.unwrap_or_default())
     }
 
-    /// Whether a checkpoint is due, because a change of leader would prolong the lease by too much.
+    /// Whether a checkpoint is due. A change of leader loses the time that no checkpoint has logged, so that time must stay short.
     ///
-    /// A stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most half the TTL.
-    /// A short lease that is renewed on time thus needs no checkpoint. With long leases, checkpoints are so rare that an idle group
-    /// can still stop its heartbeats.
+    /// Between checkpoints, a stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most
+    /// half the TTL. A short lease that is renewed on time thus needs no checkpoint. With long leases, checkpoints are so rare that
+    /// an idle group can still stop its heartbeats.
     ///
-    /// A new leader waits only a third of its tenure, so that leases expire even if the leader changes often.
+    /// A new leader waits at most a third of its tenure so far, so that leases expire even if the leader changes often.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.ttl_duration();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);

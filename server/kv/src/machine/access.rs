@@ -1,7 +1,8 @@
-//! The machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
+//! The state machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 //!
-//! The service calls these methods before it serves or proposes a request. They find the group, and evaluate its auth rules
-//! (`auth.rs`). Most of them do not load the group's *index* (its in-memory map of keys), so they leave an idle group unloaded.
+//! The gRPC service calls these methods before it serves or proposes a request. The methods find the group, and evaluate its auth
+//! rules (`auth.rs`). Most of them do not load the group's *index* (its in-memory map of keys), so they leave an idle group
+//! unloaded.
 //!
 //! A group's *slot* holds its in-memory state and its locks. A method whose name ends in `_now` never blocks. The parameter `needed`
 //! is the Raft log index that the group must have applied.
@@ -21,7 +22,8 @@ use crate::error::{KvError, Refusal};
 use crate::group::Group;
 
 impl KvMachine {
-    /// Identifies the sender of a request. The caller is anonymous if authentication is disabled, or if it has no credentials.
+    /// Identifies the sender of a request. The sender is anonymous if authentication is disabled, or if the request has no
+    /// credentials.
     pub fn caller(&self, group: GroupId, credentials: &Credentials) -> Result<Caller, KvError> {
         let caller = self
             .inner
@@ -49,7 +51,7 @@ impl KvMachine {
         match credentials {
             _ if slot.is_auth_disabled.load(Ordering::Relaxed) => true,
             Credentials::None => false,
-            Credentials::CommonName(_) => true,
+            Credentials::CommonName(_) => true, // the name from a client certificate
             Credentials::Token(token) => {
                 if let Some(group) = slot
                     .memory
@@ -91,8 +93,8 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Checks that a stream may read a range. The token must have been valid at `opened`, the time when the stream began. All other
-    /// checks use the current auth rules.
+    /// Checks that a long-lived stream, such as a watch, may read a range. The token must have been valid at `opened`, the time
+    /// when the stream began. All other checks use the current auth rules.
     #[doc(hidden)]
     pub fn check_stream(
         &self,
@@ -134,7 +136,7 @@ impl KvMachine {
             || matches!(slot.memory.try_read().as_deref(), Some(Memory::Loaded(group)) if allows(group))
     }
 
-    /// Verifies a user's password, and returns a token. The group must have applied the entry `needed`. Takes tens of
+    /// Verifies a user's password, and returns a token. The group must have applied the entry `needed`. The call takes tens of
     /// milliseconds of CPU time.
     pub fn authenticate(
         &self,
@@ -155,17 +157,17 @@ impl KvMachine {
         name: &str,
         password: &str,
     ) -> Result<(ResponseHeader, String), KvError> {
-        let found = self.inner.read_without_index(group, |group| {
+        let stored_password = self.inner.read_without_index(group, |group| {
             check_applied(group, needed)?;
             Ok::<_, KvError>(group.auth.password_of(name).map_err(Refusal::from)?)
         });
-        let (hash, revision) = found??;
+        let (hash, auth_revision) = stored_password??;
         // The slow password check runs without the group's lock.
         if !password::verify(password, &hash) {
             return Err(Refusal::from(AuthRefusal::AuthFailed).into());
         }
         let issued = self.inner.read_without_index(group, |group| {
-            let token = group.auth.issue_token(name, revision, lifetime);
+            let token = group.auth.issue_token(name, auth_revision, lifetime);
             token.map(|token| (group.header(), token))
         });
         Ok(issued?.map_err(Refusal::from)?)

@@ -1,4 +1,5 @@
-//! Applies committed entries to the groups' in-memory state. The engine calls [`KvMachine::apply`] with entries of many groups.
+//! Applies committed entries to the groups' in-memory state. The Raft engine calls [`KvMachine::apply`] with entries of many
+//! groups.
 //!
 //! The call splits the entries into *runs*: sequences of one group's entries that are applied under a single write lock. Each entry
 //! is then decoded, checked against alarms and permissions, and executed. `txn.rs` executes the writes of keys.
@@ -8,7 +9,8 @@
 //!
 //! An entry that cannot be applied *halts* its group: the replica applies no further entries, and the other groups continue.
 //!
-//! A group's `Slot` holds its in-memory state and its locks.
+//! A group's `Slot` holds its in-memory state and its locks. The group's *key index*, its map from keys to revisions, is loaded on
+//! demand. A `Writer` is the context for applying one entry.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -42,8 +44,8 @@ use crate::txn::Writer;
 
 /// The maximum number of entries in a run. Readers can access the group between runs.
 const RUN_ENTRIES: usize = 256;
-/// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. A small entry can copy large
-/// values.
+/// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. The number of entries is no
+/// sufficient limit, because a small entry can copy large values.
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// The limit for the total size of one group's responses in one call of `apply`, in bytes. Every replica holds these responses in
 /// memory, also when it replays its log. Tests use a small limit.
@@ -53,8 +55,8 @@ impl KvMachine {
     /// Applies entries, which must be in index order within each group. Returns one outcome for each entry, in the same order. If
     /// an entry fails, neither it nor the later entries of its group have any visible effect.
     ///
-    /// An error of the whole call means that the store has failed. The machine accepts no more entries, and the Raft log still
-    /// has those that were applied.
+    /// An error of the whole call means that the store has failed. The machine then accepts no more entries. The Raft log still has
+    /// all entries that were applied.
     pub fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
         let inner = &self.inner;
         let (mut halted, mut response_budgets) = (BTreeMap::new(), BTreeMap::new());
@@ -62,12 +64,12 @@ impl KvMachine {
         let by_group = entries.chunk_by(|one, next| one.0 == next.0);
         for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let (group, _) = run[0];
-            let budget = response_budgets.entry(group).or_insert(MAX_RESPONSE_BYTES);
+            let response_budget = response_budgets.entry(group).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
                 // This writes checkpoints first if too much is unstored.
                 inner.limit_unstored()?;
                 let outcomes_before = outcomes.len();
-                inner.apply_run(run, budget, &mut halted, &mut outcomes)?;
+                inner.apply_run(run, response_budget, &mut halted, &mut outcomes)?;
                 let applied_count = outcomes.len() - outcomes_before;
                 run = &run[applied_count..];
             }
@@ -87,7 +89,7 @@ impl KvMachine {
         for run in entries.chunk_by(|one, next| one.0 == next.0) {
             let (id, _) = run[0];
             let outcomes_after_run = outcomes.len() + run.len();
-            let mut budget = MAX_RESPONSE_BYTES;
+            let mut response_budget = MAX_RESPONSE_BYTES;
             let Some(slot) = inner
                 .find_slot(id)
                 .filter(|_| !inner.has_too_much_unstored())
@@ -111,12 +113,13 @@ impl KvMachine {
                         id,
                         memory,
                         entry,
-                        &mut budget,
+                        &mut response_budget,
                         &mut halted,
                     )?);
                 }
                 Ok(())
             })?;
+            // The run has stopped at an entry that is not light.
             if outcomes.len() < outcomes_after_run {
                 break;
             }
@@ -125,8 +128,8 @@ impl KvMachine {
     }
 }
 
-/// Replaces all outcomes of a group whose memory was discarded by that group's error, because the effects of its earlier entries
-/// are lost too.
+/// Fails all outcomes of each group whose in-memory state was discarded after a partly applied entry. The effects of that group's
+/// earlier entries are lost too, so their outcomes must not report success.
 fn fail_discarded_groups(
     entries: &[(GroupId, Entry)],
     mut outcomes: Outputs<ApplyOutcome>,
@@ -152,17 +155,18 @@ pub(super) struct Halt {
 pub(super) type Halted = BTreeMap<GroupId, Halt>;
 
 impl Inner {
-    /// Applies at least the first entry of a run, under the group's write lock. `budget` holds the bytes that the responses may
-    /// still take.
+    /// Applies at least the first entry of a run, under the group's write lock. `response_budget` holds the bytes that the group's
+    /// responses may still take.
     fn apply_run(
         &self,
         run: &[(GroupId, Entry)],
-        budget: &mut usize,
+        response_budget: &mut usize,
         halted: &mut Halted,
         outcomes: &mut Outputs<ApplyOutcome>,
     ) -> Result<(), KvError> {
         let id = run[0].0;
         let slot = self.find_or_create_slot(id);
+        // An entry of an earlier call may have been deferred (see below), and may have failed since. Its error is reported now.
         let deferred_error = slot.deferred.lock().error();
         if let Some(error) = deferred_error {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
@@ -188,10 +192,11 @@ impl Inner {
                 .map_or(0, |group| group.recent.unstored_bytes())
         };
         Self::apply_and_notify(&slot, memory, |memory| {
-            let (limit, started_at) = (unstored_bytes_of(memory) + RUN_BYTES, Instant::now());
+            let (unstored_limit, started_at) =
+                (unstored_bytes_of(memory) + RUN_BYTES, Instant::now());
             for (_, entry) in run {
-                outcomes.push(self.apply_to_outcome(id, memory, entry, budget, halted)?);
-                if unstored_bytes_of(memory) >= limit {
+                outcomes.push(self.apply_to_outcome(id, memory, entry, response_budget, halted)?);
+                if unstored_bytes_of(memory) >= unstored_limit {
                     break;
                 }
             }
@@ -210,6 +215,7 @@ impl Inner {
         mut memory: RwLockWriteGuard<'_, Memory>,
         apply: impl FnOnce(&mut Memory) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
+        // An edit is any change of the group's state other than a higher applied index.
         let edits = |memory: &Memory| {
             memory
                 .opened_group()
@@ -234,7 +240,8 @@ impl Inner {
             return;
         };
         let revision = group.state.revision;
-        // The read lock keeps writers out. Otherwise this notification could overwrite a later one, which watchers would miss.
+        // The read lock keeps writers out until the revision is published. Without the lock, this revision could overwrite a newer
+        // one, and watchers would miss the newer changes.
         let memory = RwLockWriteGuard::downgrade(memory);
         let set_revision = |published: &mut i64| std::mem::replace(published, revision) != revision;
         slot.newest_revision.send_if_modified(set_revision);
@@ -248,15 +255,15 @@ impl Inner {
         id: GroupId,
         memory: &mut Memory,
         entry: &Entry,
-        budget: &mut usize,
+        response_budget: &mut usize,
         halted: &mut Halted,
     ) -> Result<Result<ApplyOutcome, GroupError>, KvError> {
         if let Some(halt) = halted.get(&id) {
             return Ok(Err(halt.error.clone()));
         }
-        match self.apply_one(id, memory, entry, budget) {
+        match self.apply_one(id, memory, entry, response_budget) {
             Ok(result) => {
-                // The task that compares the replicas' digests receives each applied consistency check.
+                // The task that compares the replicas' checksums receives each applied consistency check.
                 if let Ok(Response::Checked(check)) = result {
                     self.publish_check(id, entry.index, check);
                 }
@@ -289,7 +296,7 @@ impl Inner {
         id: GroupId,
         memory: &mut Memory,
         entry: &Entry,
-        budget: &mut usize,
+        response_budget: &mut usize,
     ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
         if matches!(memory, Memory::Absent | Memory::Loading(_)) {
             self.load_or_create(id, memory)?;
@@ -307,7 +314,7 @@ impl Inner {
             index: entry.index,
             term: entry.term,
             change_count: 0,
-            budget: ResponseBudget::new(*budget),
+            budget: ResponseBudget::new(*response_budget),
         };
         let (error, is_partly_applied) = match contain_panic(|| apply_entry(&mut writer, entry)) {
             Ok(Ok(result)) => {
@@ -315,7 +322,7 @@ impl Inner {
                 let Some(remaining) = writer.budget.remaining() else {
                     return Ok(result.map(|_| Response::Unanswered));
                 };
-                *budget = remaining;
+                *response_budget = remaining;
                 return Ok(result);
             }
             Ok(Err(error)) => (error.into(), writer.change_count > 0),
@@ -327,7 +334,8 @@ impl Inner {
         Err(error)
     }
 
-    /// Publishes a group's name and port for routing. A group that has applied nothing knows neither yet, and is skipped.
+    /// Publishes a group's name and port for routing. A group that has applied no entry is skipped, because its name and port are
+    /// not known yet.
     pub(super) fn publish_name_and_port(&self, group: &Group) {
         if group.state.applied > Index::ZERO {
             self.names
@@ -336,8 +344,8 @@ impl Inner {
         }
     }
 
-    /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all
-    /// entries, or the first one fails with [`KvError::Gap`].
+    /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all entries
+    /// from index 1 on, or the first entry fails with [`KvError::Gap`].
     fn load_or_create(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         let loaded = self
             .store
@@ -355,7 +363,9 @@ impl Inner {
 
 /// Whether an entry needs the key index, which an idle group does not have in memory.
 ///
-/// No-op entries, lease checkpoints, consistency checks and repeated compactions do not need it, so the group can stay idle.
+/// No-op entries, lease checkpoints, consistency checks and repeated compactions do not need it, so the group can stay idle. The
+/// exception is a group with an unfinished *sweep*, the removal of compacted changes from the index: a consistency check then needs
+/// the index to compute the group's checksum.
 pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
     let is_command = entry.kind == EntryKind::Normal;
     match is_command.then(|| decode_operation(entry.payload.clone())) {
@@ -395,6 +405,7 @@ fn apply_entry(
             index,
         });
     }
+    // The time without a leader must not count towards the age of the leases, so their clock restarts in each term.
     if entry.term != writer.group.state.term {
         writer.group.leases.clock.restart();
     }
@@ -409,7 +420,7 @@ fn apply_entry(
                 if let Some(checkpoint) = LeaseCheckpoint::in_entry(&entry.payload, entry.term) {
                     writer.group.leases.clock.on_checkpoint(checkpoint);
                 }
-                Err(Refusal::LeaseNotFound.into()) // as in versions without checkpoints
+                Err(Refusal::LeaseNotFound.into()) // the result in versions without lease checkpoints
             }
             // A *fence* is an entry after which the group rejects requests that were sent to its former name (see `fence.rs`).
             Ok(Some(Operation::Request { request, .. }))
@@ -542,9 +553,10 @@ impl Writer<'_> {
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<LeaseGrantResponse, Refusal> {
         check_lease(request)?;
+        // The minimum TTL is one second.
         let (id, ttl) = (request.id, request.ttl.max(1));
         if id == 0 {
-            return Err(Refusal::LeaseNotFound); // the service assigns an id before it proposes
+            return Err(Refusal::LeaseNotFound); // the gRPC service assigns an id before it proposes a grant
         }
         if self.group.leases.get(id).is_some() {
             return Err(Refusal::LeaseExists);

@@ -16,7 +16,7 @@ const MEMORY_FOR_MAX_DELETION: u64 = 512 << 20;
 /// Shares of the machine's memory, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Budget {
-    /// Indexes of keys. Idle groups are unloaded to stay below it.
+    /// Indexes of keys. The indexes of idle groups are unloaded to stay below this share.
     pub indexes: usize,
     /// Cached values.
     pub values: usize,
@@ -26,7 +26,7 @@ pub(super) struct Budget {
     pub deferred: usize,
     /// Stored changes that stay in memory for watchers.
     pub recent: usize,
-    /// Scans of stored history that watchers share.
+    /// History that was read from the store, and is cached so that lagging watchers can share it.
     pub scans: usize,
     /// The store's block cache.
     pub blocks: usize,
@@ -37,7 +37,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Divides a memory limit: most goes to the indexes, and the smaller shares have fixed upper bounds. While checkpoints lag,
+    /// Divides a memory limit: half goes to the indexes, and several other shares have fixed upper bounds. While checkpoints lag,
     /// unstored changes can take twice their share.
     pub fn of(memory: u64) -> Self {
         let deleted_keys = memory
@@ -61,7 +61,8 @@ impl Budget {
 
     /// Returns the number of unstored bytes above which checkpoints begin.
     ///
-    /// A checkpoint costs nine disk syncs, so the threshold grows with `written_groups`, the number of groups with unstored changes.
+    /// Each group needs its own checkpoint, which costs nine disk syncs. The threshold therefore grows with `written_groups`, the
+    /// number of groups with unstored changes.
     pub fn checkpoint_threshold(self, written_groups: usize) -> usize {
         self.unstored.min(8 * MIB + written_groups * (128 << 10))
     }
@@ -71,7 +72,7 @@ impl Budget {
         self.indexes + self.indexes / 2
     }
 
-    /// Returns the limit for cached values. It grows with the bytes of recent cache misses.
+    /// Returns the limit for cached values. The limit grows with `missed_bytes`, the size of the recent cache misses.
     pub fn value_limit(self, missed_bytes: usize) -> usize {
         self.values.min(8 * MIB + missed_bytes)
     }

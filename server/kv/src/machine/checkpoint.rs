@@ -7,8 +7,8 @@
 //! 2. Without that lock, the delta is written as one atomic batch. The group keeps applying entries meanwhile.
 //! 3. Under the lock again, the delta is marked as stored. After a failure it stays unstored, and the next checkpoint writes it.
 //!
-//! The background scheduler starts most checkpoints. The engine requests others, and the thread that applies entries writes them
-//! itself when too much is unstored. `docs/internals/store.md#checkpoints` lists all causes.
+//! The background scheduler starts most checkpoints. The Raft engine requests others. The thread that applies entries writes
+//! checkpoints itself when too much is unstored. `docs/internals/store.md#checkpoints` lists all causes.
 //!
 //! A group's [`Slot`] holds its in-memory state and its locks. A [`LeaseCheckpoint`] is a different kind of checkpoint: a log entry
 //! with the ages of a group's leases.
@@ -35,7 +35,8 @@ use crate::store::Batch;
 const MAX_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start replays the remaining entries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The number of small groups for which a stopping node writes a checkpoint. A node with few groups thus has nothing to replay.
+/// The maximum number of small groups for which a stopping node writes a checkpoint. A node with few groups thus has nothing to
+/// replay.
 const MAX_SMALL_GROUPS_AT_STOP: usize = 32;
 /// The size up to which a group counts as small; see [`KvMachine::small_group_bytes`].
 const SMALL_GROUP_BYTES: u64 = 1 << 20;
@@ -74,7 +75,7 @@ impl Delta {
     /// Writes the delta as one batch.
     ///
     /// The store needs the rows in revision order, so the new and the obsolete changes are interleaved while they are written.
-    /// A sorted copy of both lists would take half as much memory as the changes themselves.
+    /// A merged copy of both lists is avoided, because it would take half as much memory as the changes themselves.
     fn write(&mut self, inner: &Inner, id: GroupId) -> Result<(), StoreError> {
         self.obsolete_changes
             .sort_unstable_by_key(|obsolete| obsolete.revision);
@@ -186,7 +187,7 @@ impl KvMachine {
             });
         }
         to_store.extend(small_groups.into_iter().take(MAX_SMALL_GROUPS_AT_STOP));
-        let flush = |id| {
+        let checkpoint_if_time_remains = |id| {
             let has_time = started_at.elapsed() < STOP_TIMEOUT;
             if has_time {
                 inner.checkpoint(id)
@@ -194,18 +195,20 @@ impl KvMachine {
                 Ok(())
             }
         };
-        Ok(jobs::for_each(&to_store, flush)?)
+        Ok(jobs::for_each(&to_store, checkpoint_if_time_remains)?)
     }
 
-    /// Returns the size up to which a group counts as small: its checkpoint or snapshot spends most of its time on syncs. The engine
-    /// handles dozens of small groups in memory at once, so the size is lower on a node with little memory.
+    /// Returns the size up to which a group counts as small. The checkpoint or snapshot of a small group spends most of its time on
+    /// disk syncs. The engine therefore handles dozens of small groups at once and holds them in memory, so the size is lower on a
+    /// node with little memory.
     pub(crate) fn small_group_bytes(&self) -> u64 {
         SMALL_GROUP_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
 }
 
 impl Inner {
-    /// Writes a group's checkpoint, durably. Damage is not returned as an error: it halts the group.
+    /// Writes a group's checkpoint, durably. Damage to the group's files is not returned as an error. It *halts* the group instead:
+    /// the replica applies no further entries.
     pub(super) fn checkpoint(&self, id: GroupId) -> Result<(), StoreError> {
         let Some(slot) = self.find_slot(id) else {
             return Ok(());
@@ -229,8 +232,8 @@ impl Inner {
         }
     }
 
-    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned,
-    /// and the next checkpoint halts the group.
+    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned
+    /// as an error, and halts the group only at the next checkpoint.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
         let Some(mut delta) = Delta::take(group) else {
             return Ok(());
@@ -244,11 +247,12 @@ impl Inner {
     }
 
     /// Runs `capture` on a group under its lock, to take the state for a snapshot or backup. The captured state keeps the group's
-    /// unstored changes in memory until the snapshot or backup is written.
+    /// unstored changes in memory until the snapshot or backup is written. `key_index` says whether `capture` needs the group's
+    /// index of keys.
     ///
-    /// If those changes alone exceed the memory budget of all groups, a checkpoint stores them first. Otherwise: 1. a backup keeps
-    /// the changes of a large deletion in memory; 2. a later checkpoint stores them, so the next large deletion is admitted; 3. the
-    /// node runs out of memory, and the kernel kills it.
+    /// If those changes alone exceed the budget for the unstored changes of all groups, a checkpoint stores them first. Without
+    /// that checkpoint: 1. a backup keeps the changes of a large deletion in memory; 2. a later checkpoint stores them, so the next
+    /// large deletion is admitted; 3. the node runs out of memory, and the kernel kills it.
     pub(super) fn capture_state<T>(
         &self,
         id: GroupId,
@@ -290,11 +294,11 @@ impl Inner {
         written
     }
 
-    /// Wakes the scheduler early if unstored changes or cached values take too much memory. It then starts checkpoints and evicts
-    /// values.
+    /// Wakes the scheduler early if unstored changes or cached values take too much memory. The scheduler then starts checkpoints
+    /// and evicts values.
     pub(super) fn wake_scheduler_if_needed(&self) {
         let threshold = self.scheduler.checkpoint_threshold();
-        // An excess of up to an eighth can wait.
+        // An excess of up to an eighth can wait for the scheduler's next regular round.
         if self.unstored_bytes.load(Ordering::Relaxed) > threshold + threshold / 8
             || self.is_cache_overfull()
         {
@@ -310,8 +314,8 @@ impl Inner {
         self.unstored_bytes.load(Ordering::Relaxed) > limit
     }
 
-    /// Writes checkpoints on the thread that applies entries, until the unstored changes fit their limit. The largest group is
-    /// first. On a full disk the call waits for free space.
+    /// Writes checkpoints on the thread that applies entries, until the unstored changes fit their limit. The group with the most
+    /// unstored bytes is first. On a full disk the call waits for free space.
     pub(super) fn limit_unstored(&self) -> Result<(), StoreError> {
         self.wake_scheduler_if_needed();
         self.store.space.retry_while_full(|| {
@@ -328,8 +332,8 @@ impl Inner {
     }
 }
 
-/// Halts a group and discards its in-memory state if the error means that its files are damaged. Returns any other error.
-/// The caller holds `checkpoint_lock`.
+/// If the error means that the group's files are damaged, halts the group and discards its in-memory state. Any other error is
+/// returned. The caller holds `checkpoint_lock`.
 pub(super) fn halt_if_damaged(
     id: GroupId,
     slot: &Slot,

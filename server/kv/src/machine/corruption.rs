@@ -53,8 +53,9 @@ impl KvMachine {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
-    /// Returns each of `groups` that is loaded, with its newest revision and whether a member has the CORRUPT alarm. The others
-    /// are skipped: a group that was not used since the node started has not changed either.
+    /// Returns each of `groups` that is loaded, with its newest revision and whether a member has the CORRUPT alarm. A group is
+    /// loaded if its index of keys is in memory. The other groups are skipped: a group that was not used since the node started has
+    /// not changed either.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let describe = |group: &Group| {
@@ -131,8 +132,10 @@ impl Inner {
     }
 }
 
+// A `Writer` is the context for applying one entry to a group.
 impl Writer<'_> {
-    /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute it at this entry.
+    /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute their fingerprints
+    /// at this entry, so equal states give equal results.
     pub(super) fn with_fingerprint(&mut self, mut check: HistoryCheck) -> HistoryCheck {
         if begins_with_digests(&check) {
             check.hash = self.group.fingerprint();
@@ -142,6 +145,7 @@ impl Writer<'_> {
     }
 
     /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
+    /// The alarms that clients raise are in `options.rs`.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let member_id = request.member_id;
         let corrupt = &mut self.group.corrupt_members;
@@ -152,6 +156,7 @@ impl Writer<'_> {
             Ok(AlarmAction::Get) | Err(_) => false,
         };
         if is_changed {
+            // Each alarm has a row in the store. A value of `None` deletes that row.
             let is_corrupt = corrupt.contains(&member_id);
             let setting = is_corrupt.then(|| Setting::Corrupt(member_id).encode());
             self.group

@@ -2,7 +2,7 @@
 //!
 //! A request of a few bytes can visit millions of keys, copy large values, or rebuild the permissions of thousands of users. Every
 //! replica does that work, while the other groups that share its thread wait. The work is therefore counted before the request is
-//! proposed, so that it can be refused or charged to the rate limit. The apply stage never refuses a request because of its cost.
+//! proposed, so that it can be refused or charged to the rate limit. A committed entry is never refused because of its cost.
 //!
 //! The unit of work is a visit of one key (`Work::looks`). A request's *reach* is the keys, leases and users that it touches.
 
@@ -29,21 +29,21 @@ use crate::span::Span;
 use crate::txn::compares_value;
 use crate::work::Work;
 
-/// The maximum number of key visits by the ranges of one transaction. In a group with more keys, the maximum is its number of
-/// keys. Tests use a small limit.
+/// The maximum number of key visits by the ranges of one transaction. If a group has more keys than this, the maximum is the
+/// group's number of keys. Tests use a small limit.
 const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// The cost of fetching one value from the disk, in key visits.
 const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 /// The cost of one value of a sorted range, in key visits. It is low because etcd's lock recipe sorts all waiters in a transaction,
 /// which must not be refused.
 const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
-/// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one.
+/// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one such read.
 const MAX_UNCOUNTED_READS: usize = 1;
 /// Keys of at most this length reach `MAX_DELETED_KEYS` before they can exceed `MAX_DELETED_BYTES`.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// The number of copies of a deleted key's name that are in memory until the deletion is stored.
 const KEY_COPIES: u64 = 3;
-/// The maximum number of steps of a non-blocking count.
+/// The maximum number of steps of a non-blocking count. One step visits up to `STEP_KEYS` keys.
 const MAX_NONBLOCKING_STEPS: usize = 6;
 /// A read at this revision sees the newest state.
 const NEWEST_REVISION: i64 = i64::MAX;
@@ -56,6 +56,7 @@ pub struct Reach {
     lease_attachments: Vec<(i64, Bytes)>,
     /// The id of the lease that the request revokes.
     revoked_lease: Option<i64>,
+    /// The change of users or roles that the request makes.
     auth_change: Option<Change>,
 }
 
@@ -72,7 +73,7 @@ struct Range {
 /// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The keys are read from the index, and up to this many values are returned. Responses have their own size limit.
+    /// The keys are read from the in-memory index, and up to this many values are returned. Responses have their own size limit.
     Return(u64),
     /// The response returns the last `limit` keys. The count visits keys in ascending order, so it does not know which are the
     /// last. It estimates `limit` times the `largest` value size so far, but at most `total`, the total size so far.
@@ -114,8 +115,8 @@ impl KvMachine {
         self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only key visits
-    /// count, because fetching its values blocks no other request, and its thread time is charged separately.
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only key visits count. Fetching
+    /// the values blocks no other request, and the time that it takes on its thread is charged separately.
     pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
@@ -123,6 +124,7 @@ impl KvMachine {
         for range in &mut reach.ranges {
             range.usage = KeyUse::Return(0);
         }
+        // In the worst case each range visits all keys. Counting is needed only if that could exceed the limit.
         let max_visits = self
             .key_count_bound(id)
             .saturating_mul(reach.ranges.len() as u64);
@@ -131,7 +133,8 @@ impl KvMachine {
 
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
-        // In a small group, only long keys can fill a lease, so short keys need no check.
+        // A lease has limits for the number and for the total size of its keys. A group with few keys cannot reach the first limit,
+        // and only long keys can reach the second, so short keys need no check.
         if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.lease_attachments.retain(|(_, key)| is_long(key));
@@ -155,6 +158,7 @@ impl KvMachine {
 
     /// Counts the work of a request against the group's current state, and refuses a request that exceeds a limit.
     pub fn work(&self, id: GroupId, reach: &Reach) -> Result<Work, KvError> {
+        // The pin keeps the group's index of keys in memory between the steps.
         let _pin = self.pin(id);
         reach.count(self.inner.budget, &|step| {
             self.inner.read_with_index(id, step)
@@ -184,8 +188,8 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries. The amount then depends on the requests that
-    /// are applied before it.
+    /// Whether the request can store more bytes than it carries. A put with `ignore_value` is an example. The amount then depends
+    /// on the requests that are applied before this one.
     pub(crate) fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
@@ -224,6 +228,7 @@ impl Reach {
     }
 
     fn add_range(&mut self, range: &RangeRequest) {
+        // A limit of 0, or a negative limit, means that all keys are returned.
         let usage = match u64::try_from(range.limit) {
             _ if range.count_only => KeyUse::Return(0),
             _ if has_filters(range) => KeyUse::Fetch(KEYS_PER_VALUE),
@@ -278,27 +283,27 @@ impl Reach {
 
     /// Counts the work in steps, and releases the group's lock between them. Fails as soon as a limit is exceeded.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
-        let mut initial_count = Ok(WorkCounter::default());
-        with_group(&mut |group| initial_count = self.count_leases_and_auth(group))?;
-        let mut count = initial_count?;
+        let mut initial_counter = Ok(WorkCounter::default());
+        with_group(&mut |group| initial_counter = self.count_leases_and_auth(group))?;
+        let mut counter = initial_counter?;
         for range in &self.ranges {
             let span = Span::new(&range.key, &range.end);
-            let (mut usage, mut next) = (range.usage, None::<Box<[u8]>>);
+            let (mut usage, mut next_key) = (range.usage, None::<Box<[u8]>>);
             loop {
-                let start = next.take();
+                let start = next_key.take();
                 let remaining_span = start
                     .as_deref()
                     .map_or(span, |start| span.starting_at(start));
                 with_group(&mut |group| {
-                    next = count.step(group, remaining_span, range.at, &mut usage);
+                    next_key = counter.step(group, remaining_span, range.at, &mut usage);
                 })?;
-                count.check(budget)?;
-                if next.is_none() {
+                counter.check(budget)?;
+                if next_key.is_none() {
                     break;
                 }
             }
         }
-        Ok(count.work)
+        Ok(counter.work)
     }
 
     /// Counts the work on leases and auth rules, and refuses to attach a key to a full lease.
@@ -309,6 +314,7 @@ impl Reach {
                 lease.keys.len() as u64 >= MAX_DELETED_KEYS
                     || lease.key_bytes + key.len() as u64 > MAX_DELETED_BYTES
             };
+            // A key that is already attached to the lease does not make it grow.
             if group.leases.get(*id).is_some_and(is_full)
                 && group.keys.get(key).is_none_or(|key| key.lease != *id)
             {
@@ -336,12 +342,13 @@ struct WorkCounter {
     work: Work,
     /// The bytes of the values that are read without being returned, which the limit on responses does not cover.
     fetched_bytes: u64,
-    /// The limit for `work.looks`.
+    /// The limit for the number of key visits (`work.looks`).
     max_visits: u64,
 }
 
 impl WorkCounter {
-    /// Counts the first keys of a span, and returns the next key. Updates `usage` for the remainder of the span.
+    /// Counts up to `STEP_KEYS` keys of a span, as a read at revision `at` sees them. Returns the key at which the next step
+    /// starts, or `None` at the end of the span. Updates `usage` for the remainder of the span.
     fn step(
         &mut self,
         group: &Group,
@@ -361,8 +368,8 @@ impl WorkCounter {
             }
             match usage {
                 KeyUse::Return(0) | KeyUse::Delete(0) => {} // no more values are returned
-                KeyUse::Return(left) | KeyUse::Delete(left) => {
-                    *left -= 1;
+                KeyUse::Return(values_left) | KeyUse::Delete(values_left) => {
+                    *values_left -= 1;
                     work.read_bytes += bytes;
                 }
                 KeyUse::ReturnLast {

@@ -1,4 +1,5 @@
-//! Collects the statistics of one group for its metrics page: operation counters, the number of keys, and the range of revisions.
+//! Collects the statistics ("figures") of one group for its metrics page: operation counters, the number of keys, and the range of
+//! revisions.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,12 +11,13 @@ use super::KvMachine;
 /// A batch of entries counts as slow if applying it takes longer than this. etcd uses the same limit for one entry.
 pub(super) const SLOW_APPLY: Duration = Duration::from_millis(100);
 
-/// A group's operation counters. They start at zero when its state is opened.
+/// A group's operation counters. They start at zero whenever this node creates the group or reads it from the store.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Activity {
     pub puts: u64,
     pub deletions: u64,
+    /// The number of batches of entries that took longer than `SLOW_APPLY` to apply.
     pub slow_applies: u64,
 }
 
@@ -24,8 +26,9 @@ pub struct Activity {
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
     pub activity: Activity,
-    /// The number of keys, including deleted ones until their compaction; `None` if the index is not in memory.
+    /// The number of keys, including deleted ones until their compaction; `None` if the group's index of keys is not in memory.
     pub keys: Option<u64>,
+    /// The newest revision.
     pub revision: i64,
     /// The revision of the last compaction, which is the oldest readable one.
     pub compacted: i64,

@@ -6,7 +6,8 @@
 //! 2. each request keeps an index in memory;
 //! 3. the kernel kills the node, and does so again after each restart.
 //!
-//! An index is measured while it is built. Its size is not known earlier, because the store counts changes and not keys.
+//! An index is measured while it is built. Its size is not known earlier, because the store counts changes (puts and deletions) and
+//! not distinct keys.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
@@ -53,10 +54,13 @@ impl KvMachine {
 }
 
 impl Inner {
-    /// Accounts for an index that is being built, and unloads other indexes if it needs their memory.
+    /// Records that the index being built takes `built_bytes` so far, and unloads other indexes if their memory is needed. Fails if
+    /// the index still does not fit.
     ///
-    /// The error is transient: a read fails, and an entry waits for a later attempt. The caller holds the memory lock of a group
-    /// that is not loaded. Only loaded groups are locked here, so two builders cannot deadlock.
+    /// The error is transient: a read fails, and an entry waits for a later attempt.
+    ///
+    /// The caller holds the lock of the group that it is loading. This call locks only groups that are already loaded, so two
+    /// threads that build indexes cannot deadlock.
     pub(super) fn reserve_memory(&self, id: GroupId, built_bytes: u64) -> Result<(), StoreError> {
         let Some((slot, exceeds_memory)) = self.find_slot(id).zip(self.exceeds_memory.get()) else {
             return Ok(());
@@ -82,6 +86,7 @@ impl Inner {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {
             let bytes = slot.resident_bytes.load(Relaxed);
+            // The group id breaks a tie between builds of equal size.
             let will_abort = slot.is_building.load(Relaxed) && (bytes, *other) < (built_bytes, id);
             (!will_abort).then_some(bytes)
         });

@@ -27,7 +27,8 @@ impl KvMachine {
         &self.inner.store.space.account
     }
 
-    /// Whether the disk is too full for any command of this group, even a deletion.
+    /// Whether the disk is too full for any command of this group, even a deletion. A group that cannot commit without this node
+    /// may use more of the disk, for commands that free space.
     #[doc(hidden)]
     pub fn lacks_room_for(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
@@ -36,7 +37,7 @@ impl KvMachine {
 
     /// Whether the disk is too full for ordinary log entries. The condition clears by itself once there is free space.
     ///
-    /// Commands that free space are still accepted in a group that has no quorum without a voter whose disk is full.
+    /// Commands that free space are still accepted in a group that needs this node for its quorum.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }
@@ -52,8 +53,8 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether the disk is too full for the entries of groups that can commit without this node. Half of the space that is set
-    /// aside for deletions is then used.
+    /// Whether the disk is too full for the entries of groups that can commit without this node. This happens once half of the
+    /// space that is set aside for deletions is used.
     #[doc(hidden)]
     pub fn lacks_room_to_share(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
@@ -64,7 +65,8 @@ impl KvMachine {
         self.inner.store.space.is_full()
     }
 
-    /// Measures the free disk space, and probes a failing disk again. Call it a few times a second. It makes system calls.
+    /// Measures the free disk space, and tests whether a failing disk works again. Call this a few times a second. It makes system
+    /// calls.
     pub(crate) fn refresh_disk_state(&self) {
         let space = &self.inner.store.space;
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
@@ -75,7 +77,7 @@ impl KvMachine {
     /// Checks for reads that hang or fail, and returns the groups whose leadership should move to another member. Call it every
     /// 200 ms.
     ///
-    /// `other_leader` returns a group's leader, unless that is this node.
+    /// `other_leader` returns a group's leader, or `None` if the group has no leader other than this node.
     #[doc(hidden)]
     pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
         let device = self.inner.store.device();
@@ -89,7 +91,8 @@ impl KvMachine {
         self.inner.store.device().is_failing()
     }
 
-    /// Repeats `call` for as long as it fails with a transient error. It is meant for calls whose error would stop the node.
+    /// Repeats `call` for as long as it fails with a transient error, such as a lack of file descriptors. This is meant for calls
+    /// whose error would stop the node.
     pub(crate) fn retry_transient<T>(
         &self,
         call: impl FnMut() -> Result<T, KvError>,
@@ -103,7 +106,7 @@ impl KvMachine {
         Ok(space.retry_while_full(|| space.check_reserve())?)
     }
 
-    /// Returns false if the node is stopping.
+    /// Sleeps for the period between retries, and returns true. Returns false at once if the node is stopping.
     pub(crate) fn sleep_before_retry(&self) -> bool {
         self.inner.store.space.sleep_before_retry()
     }

@@ -5,7 +5,7 @@
 //! 2. A *checkpoint* (a write to the on-disk store) deletes their rows.
 //! 3. A merge of the store's files frees the disk space.
 //!
-//! The scheduler runs these steps in the background. A client's request to defragment runs them at once.
+//! The state machine's scheduler runs these steps in the background. A client's request to defragment runs them at once.
 
 use multiraft_engine::types::GroupId;
 
@@ -15,7 +15,8 @@ use crate::error::KvError;
 use crate::group::Group;
 use crate::store::Effort;
 
-/// When a sweep has removed this many changes from the index, it writes a checkpoint before it continues.
+/// A sweep that has removed this many changes from the index writes a checkpoint before it continues. The removed changes stay in
+/// memory until that checkpoint.
 const MAX_OBSOLETE_CHANGES: usize = 256 << 10;
 
 impl KvMachine {
@@ -34,6 +35,7 @@ impl KvMachine {
 
 impl Inner {
     /// Finishes the sweeps of all compactions so far, and reclaims disk space. `slot` holds the group's in-memory state and locks.
+    /// `effort` sets how much garbage justifies a rewrite of the files.
     pub(super) fn collect_garbage(
         &self,
         id: GroupId,
@@ -52,6 +54,7 @@ impl Inner {
         };
         let old_instance_id = instance_id_of(slot);
         let collected = self.store.collect_garbage(id, effort);
+        // The files of a group whose index is not in memory need not stay open.
         if !self.is_loaded(id) {
             self.store.close(id);
         }
@@ -70,18 +73,20 @@ impl Inner {
 
     /// Sweeps the index in short steps. Entries are applied and reads are served between the steps.
     fn sweep(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
-        let target = slot
+        // The target is fixed now, so that later compactions cannot prolong this call.
+        let target_revision = slot
             .memory
             .read()
             .opened_group()
             .map(|group| group.state.compacted);
         loop {
             let is_unswept =
-                |group: &Group| target.is_some_and(|target| !group.is_swept_to(target));
+                |group: &Group| target_revision.is_some_and(|target| !group.is_swept_to(target));
             let (needs_sweep, rows_to_delete) = match slot.memory.read().opened_group() {
                 Some(group) => (is_unswept(group), group.obsolete_changes.len()),
                 None => return Ok(()),
             };
+            // A checkpoint deletes the rows when many have accumulated, and at the end of the sweep.
             if rows_to_delete >= MAX_OBSOLETE_CHANGES || (!needs_sweep && rows_to_delete > 0) {
                 self.checkpoint(id)?;
             }

@@ -1,4 +1,5 @@
-//! Hashes of a group's history, or of a part of it, by which the members of a group are compared.
+//! Hashes a group's history (its puts and deletions, called *changes*), or a part of it. The members of a group compare these
+//! hashes to detect corruption.
 //!
 //! The history is read from the store in revision order, while the group keeps applying entries. The store may still have changes
 //! that a compaction has made obsolete, because each member deletes them at its own pace. The hash skips those changes. It finds
@@ -41,7 +42,7 @@ pub struct Part {
     pub first: i64,
     /// The last revision.
     pub last: i64,
-    /// The compacted revision. Earlier changes count only if they are still visible at this revision.
+    /// The compacted revision. An earlier change is hashed only if a read at this revision still sees it.
     pub compacted: i64,
 }
 
@@ -58,18 +59,19 @@ pub struct HashedPart {
 
 /// A point-in-time view of a group's changes.
 struct HistoryView {
+    /// A view of the on-disk store.
     view: View,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
-    /// The first revision that comes from `unstored` instead of the view.
-    end: Revision,
+    /// The first revision that comes from `unstored` instead of `view`.
+    first_unstored: Revision,
     /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
     instance_id: u64,
 }
 
 impl KvMachine {
     /// Hashes a group's history up to `revision`, or up to the newest revision for 0. Members with the same keys and the same
-    /// compacted revision get the same hash. Reads all values.
+    /// compacted revision get the same hash. The call reads all values.
     pub fn hash(&self, id: GroupId, revision: i64) -> Result<Hash, KvError> {
         // The pin keeps the group's index in memory.
         let _pin = self.pin(id);
@@ -129,7 +131,8 @@ impl KvMachine {
         }))
     }
 
-    /// Hashes a part, but stops at the first revision boundary after about `max_bytes`. Returns the hash and its last revision.
+    /// Hashes a part, but stops at the first revision boundary after about `max_bytes`. Returns the hash and the last revision that
+    /// it covers, or `None` in the same cases as `hash_of`.
     fn hash_up_to(
         &self,
         id: GroupId,
@@ -143,9 +146,10 @@ impl KvMachine {
             main: part.first,
             sub: 0,
         };
-        let stored = history.view.changes(first, history.end);
+        let stored = history.view.changes(first, history.first_unstored);
         let changes = stored.chain(history.unstored.into_iter().map(Ok));
         let is_within = |change: &Arc<Change>| change.revision.main <= part.last;
+        // A read error is passed on, so that `next_batch` returns it.
         let mut changes = changes
             .take_while(|read| read.as_ref().map_or(true, is_within))
             .peekable();
@@ -171,7 +175,8 @@ impl KvMachine {
         }
     }
 
-    /// Takes a view for hashing a part. Returns `None` if the group has not reached its end, or is compacted at another revision.
+    /// Takes a view for hashing a part. Returns `None` if the group has not reached the part's end, or is compacted at another
+    /// revision.
     fn view_history(&self, id: GroupId, part: Part) -> Result<Option<HistoryView>, KvError> {
         self.inner.read_with_index(id, |group| {
             let state = group.state;
@@ -187,13 +192,13 @@ impl KvMachine {
                     .filter(|change| change.revision.main >= part.first)
                     .cloned()
                     .collect(),
-                end: group.first_unstored(),
+                first_unstored: group.first_unstored(),
                 instance_id: group.instance_id,
             }))
         })?
     }
 
-    /// Adds the visible changes to the hash. Returns false if the group was compacted or replaced meanwhile.
+    /// Adds the changes to the hash, except for the obsolete ones. Returns false if the group was compacted or replaced meanwhile.
     fn hash_visible_changes(
         &self,
         id: GroupId,
@@ -203,9 +208,9 @@ impl KvMachine {
         hasher: &mut crc32fast::Hasher,
     ) -> Result<bool, KvError> {
         let visible = self.inner.read_with_index(id, |group| {
-            let is_same =
+            let is_unchanged =
                 group.instance_id == instance_id && group.state.compacted == part.compacted;
-            is_same.then(|| {
+            is_unchanged.then(|| {
                 let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);
                     key.is_some_and(|key| key.is_visible(change.revision, part.compacted))

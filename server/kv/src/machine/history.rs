@@ -1,7 +1,7 @@
-//! Serves watchers, which read the changes of a group from a given revision on.
+//! Serves watchers, which read the changes (puts and deletions) of a group from a given revision on.
 //!
-//! The machine keeps no list of watchers. Each watcher subscribes to the group's newest revision, and asks for the next batch of
-//! changes when that revision rises. Recent changes come from memory, and older ones from the store. A method whose name ends in
+//! The state machine keeps no list of watchers. Each watcher subscribes to the group's newest revision, and asks for the next batch
+//! of changes when that revision rises. Recent changes come from memory, and older ones from the store. A method whose name ends in
 //! `_now` reads only memory, and never blocks.
 //!
 //! A *new* watcher fails if its start revision is compacted. An *existing* watcher, which has received all earlier changes, still
@@ -92,7 +92,8 @@ impl KvMachine {
         })
     }
 
-    /// Runs `read_from_memory` on a group, unless that would have to wait or this member has the CORRUPT alarm.
+    /// Runs `read_from_memory` on a group. Returns `None` if the group is not available at once, or this member has the CORRUPT
+    /// alarm.
     fn try_changes(
         &self,
         id: GroupId,
@@ -130,8 +131,8 @@ impl KvMachine {
     /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. Unless `is_new` is set, the watcher has
     /// received all changes before `from`, and also gets compacted changes that are still in memory.
     ///
-    /// `is_wanted` gets the revision, the key and the size of each change before [`Changes::next`], in order. The long values of
-    /// rejected changes are not read.
+    /// `is_wanted` gets the revision, the key and the size of each change before [`Changes::next`], in order. The store keeps a
+    /// long value in a separate row, which is not read for a rejected change.
     pub fn changes_where(
         &self,
         id: GroupId,
@@ -173,7 +174,7 @@ impl KvMachine {
         let max_bytes = max_bytes.max(1);
         let mut bytes = 0;
         while batch.next < stored.end && bytes < max_bytes {
-            // A scan is a list of stored changes without their long values. Lagging watchers share it.
+            // A scan is a cached list of stored changes without their long values. Watchers that lag behind share the scans.
             let scan = slot
                 .scans
                 .get_or_scan(&stored, batch.next, &self.inner.scan_budget)?;
@@ -191,6 +192,7 @@ impl KvMachine {
                     bytes += change.bytes();
                     batch.changes.push(change);
                 } else {
+                    // A rejected change counts too, so that the work for one batch stays bounded.
                     bytes += row.memory();
                 }
             }
@@ -271,25 +273,28 @@ fn has_no_previous(group: &Group, change: &Change) -> bool {
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 
-/// Returns the changes for a new watcher, for which compaction is checked first. Returns `None` if the store must be read.
+/// Returns the changes for a new watcher. A compacted start revision is an error, even if the changes are in memory. Returns `None`
+/// if the store must be read.
 fn for_new_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
     let compacted_at = compacted_at(group, from).map(Err);
-    compacted_at.or_else(|| recent(group, from, max_bytes).map(Ok))
+    compacted_at.or_else(|| changes_in_memory(group, from, max_bytes).map(Ok))
 }
 
-/// Returns the changes for an existing watcher, for which memory is tried first. Returns `None` if the store must be read.
+/// Returns the changes for an existing watcher. A compacted start revision is an error only if the changes are not in memory.
+/// Returns `None` if the store must be read.
 fn for_existing_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
-    let recent = recent(group, from, max_bytes).map(Ok);
-    recent.or_else(|| compacted_at(group, from).map(Err))
+    let in_memory = changes_in_memory(group, from, max_bytes).map(Ok);
+    in_memory.or_else(|| compacted_at(group, from).map(Err))
 }
 
+/// Returns the error for a watcher that starts at `from`, if that revision is compacted.
 fn compacted_at(group: &Group, from: i64) -> Option<CompactedAt> {
     let compacted = group.state.compacted;
     (from < compacted).then_some(CompactedAt(compacted))
 }
 
 /// Returns the changes from a revision on, or `None` if some of them are not in memory.
-fn recent(group: &Group, from: i64, max_bytes: usize) -> Option<Changes> {
+fn changes_in_memory(group: &Group, from: i64, max_bytes: usize) -> Option<Changes> {
     let newest = group.state.revision;
     let mut batch = Changes {
         changes: Vec::new(),

@@ -1,9 +1,9 @@
-//! Limits the memory of indexes. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. Loading
-//! one index evicts others, so that reading many idle groups one after another does not fill the memory.
+//! Limits the memory of indexes. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A load
+//! that would exceed the limit evicts other indexes, so that reading many idle groups one after another does not fill the memory.
 //!
 //! | Not evicted by a load | Reason |
 //! |---|---|
-//! | A pinned index | A request is in flight. |
+//! | A pinned index | A request in flight needs the index. |
 //! | A thrashing index: it was loaded again soon after its last eviction | Such groups would evict each other at each request. |
 //!
 //! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Thrashing indexes are
@@ -21,7 +21,7 @@ use super::{Inner, KvMachine, Slot};
 
 /// A group is thrashing if it is loaded again within this time after its unloading.
 const THRASHING_TIME: Duration = Duration::from_secs(1);
-/// The estimated memory that an index takes for each stored change. It predicts the size of an index before its load.
+/// The estimated memory that an index takes for each stored put or deletion. It predicts the size of an index before its load.
 const BYTES_PER_CHANGE: u64 = 260;
 
 /// A guard that prevents a group's index from being unloaded. It does not load the index.
@@ -47,7 +47,7 @@ impl Drop for IndexPin {
 }
 
 impl KvMachine {
-    /// Pins a group's index. A request that goes through the log pins its group, loads it, and keeps the pin until its entry is
+    /// Pins a group's index. A request that goes through the log pins the index, loads it, and keeps the pin until its entry is
     /// applied. Never waits.
     #[doc(hidden)]
     pub fn pin(&self, group: GroupId) -> IndexPin {
@@ -88,6 +88,7 @@ impl Inner {
     pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
         let new_index_bytes = changes.saturating_mul(BYTES_PER_CHANGE);
         let (mut total_without_largest, mut largest) = (0, new_index_bytes);
+        // Each iteration adds the smaller of two sizes and keeps the larger, so the largest index is never added.
         for slot in self.slots.read().values() {
             let bytes = slot.index_bytes.load(Ordering::Relaxed) as u64;
             total_without_largest += bytes.min(largest);
@@ -113,15 +114,16 @@ impl Inner {
         }
         let mut slots = self.all_slots();
         slots.retain(|(_, slot)| is_candidate(slot));
-        // `is_used` marks a use that is newer than `last_used`, so those groups sort last.
+        // `is_used` marks a use that is newer than `last_used`, so the groups with that flag sort last.
         slots.sort_by_cached_key(|(_, slot)| {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
+        // Each candidate is tested again, because a request may have pinned it meanwhile.
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
             let failure_message = "an index stays in memory";
             self.try_background_work(*id, failure_message, |slot| {
                 slot.update_last_used(Instant::now());
-                // Only a group whose changes are all stored can be unloaded.
+                // Only a group whose changes are all on disk can be unloaded, so a checkpoint writes them first.
                 self.checkpoint_if_edited(*id, slot)?;
                 self.unload(*id, slot);
                 Ok(())

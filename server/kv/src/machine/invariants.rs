@@ -1,4 +1,4 @@
-//! Checks the invariants of the key-value state machine, for tests. Each check visits all keys in memory.
+//! Checks the invariants of the key-value state machine, for tests. The check visits all keys in memory.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,7 +11,8 @@ use crate::rows::Setting;
 use crate::span::Span;
 
 impl KvMachine {
-    /// Panics if a group's index, leases, settings or totals contradict each other. Other threads may keep working meanwhile.
+    /// Panics if a group's index of keys, leases, other stored rows or totals contradict each other. Other threads may keep working
+    /// meanwhile.
     #[doc(hidden)]
     pub fn check_invariants(&self) {
         // A slot holds one group's in-memory state and its locks.
@@ -25,10 +26,10 @@ impl KvMachine {
             assert!(group.summary().swept_revision <= group.state.compacted);
             assert_eq!(slot.bytes.load(Relaxed), group.bytes(), "the quota's copy");
             // Changes are "unstored" until a checkpoint writes them to disk.
-            let unstored = group.recent.unstored_bytes();
-            assert_eq!(slot.unstored_bytes.load(Relaxed), unstored);
+            let unstored_bytes = group.recent.unstored_bytes();
+            assert_eq!(slot.unstored_bytes.load(Relaxed), unstored_bytes);
             assert!(
-                unstored == 0 || group.unstored.has_edits(),
+                unstored_bytes == 0 || group.unstored.has_edits(),
                 "no checkpoint is due"
             );
             check_settings(group);
@@ -38,7 +39,11 @@ impl KvMachine {
                     .keys
                     .check_invariants(group.state.revision, group.summary().swept_revision);
             } else {
-                assert_eq!((group.keys.count(), unstored), (0, 0), "an unloaded group");
+                assert_eq!(
+                    (group.keys.count(), unstored_bytes),
+                    (0, 0),
+                    "an unloaded group"
+                );
             }
         }
     }
@@ -48,7 +53,7 @@ impl KvMachine {
 ///
 /// Settings are all data other than keys: leases, users, roles, the name, alarms and options.
 fn check_settings(group: &Group) {
-    let (mut sum, mut leases) = (Sum::default(), 0);
+    let (mut sum, mut lease_count) = (Sum::default(), 0);
     let (mut name, mut corrupt) = (String::new(), BTreeSet::new());
     for (key, value) in group.settings.rows() {
         sum += Sum::of_setting(key, value);
@@ -60,7 +65,7 @@ fn check_settings(group: &Group) {
             } => {
                 let lease = group.leases.get(id).expect("the row's lease");
                 assert_eq!((lease.ttl, lease.renewal_index), (ttl, renewal_index));
-                leases += 1;
+                lease_count += 1;
             }
             Setting::Name(stored) => name = stored,
             Setting::Corrupt(member) => corrupt.extend([member]),
@@ -69,7 +74,7 @@ fn check_settings(group: &Group) {
         }
     }
     assert_eq!((&name, &corrupt), (&group.name, &group.corrupt_members));
-    assert_eq!(leases, group.leases.iter().count());
+    assert_eq!(lease_count, group.leases.iter().count());
     assert_eq!(sum, group.settings.sum());
 }
 
@@ -77,8 +82,11 @@ fn check_settings(group: &Group) {
 fn check_leases(group: &Group) {
     for (id, lease) in group.leases.iter() {
         let keys = group.keys.range(Span::From(b""));
-        let own = keys.filter_map(|(name, key)| (key.lease == id).then_some(name));
-        assert!(own.eq(lease.keys.iter().map(|name| &**name)), "lease {id}");
+        let attached_keys = keys.filter_map(|(name, key)| (key.lease == id).then_some(name));
+        assert!(
+            attached_keys.eq(lease.keys.iter().map(|name| &**name)),
+            "lease {id}"
+        );
         let bytes = lease.keys.iter().map(|name| name.len() as u64);
         assert_eq!(bytes.sum::<u64>(), lease.key_bytes, "lease {id}");
     }

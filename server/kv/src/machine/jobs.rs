@@ -1,5 +1,5 @@
-//! A work queue of group ids for a thread pool. The machine has one each for loading groups, writing checkpoints and collecting
-//! garbage.
+//! A work queue of group ids for a thread pool. The state machine has three such queues: for loading groups into memory, for
+//! writing their changes to disk, and for collecting garbage.
 //!
 //! A job is only a group's id, and the worker finds out what the group needs. Each group is therefore queued at most once.
 
@@ -68,6 +68,7 @@ impl Jobs {
         }
     }
 
+    /// Makes each thread return from `run` after its current job. Queued groups are not served any more.
     pub fn close(&self) {
         self.state.lock().is_closed = true;
         self.job_added.notify_all();

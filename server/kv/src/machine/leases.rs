@@ -1,6 +1,6 @@
 //! Answers clients' queries about leases, and expires overdue leases on the leader.
 //!
-//! A replica must not delete a lease by its own clock, because the replicas would then differ. The engine therefore calls
+//! A replica must not delete a lease by its own clock, because the replicas would then differ. The Raft engine therefore calls
 //! [`KvMachine::maintain_leases`] periodically, and proposes the commands that it returns for the groups that this node leads:
 //!
 //! - An *expiry* for each lease whose age exceeds its TTL. The *age* is the time since the lease's last renewal, without the
@@ -33,11 +33,12 @@ use crate::lease::Lease;
 use crate::lease::checkpoint::LeaseCheckpoint;
 use crate::lease::clock::Tenure;
 
-/// The time that clients get to reach a new leader. During this time, the leader extends every lease's TTL by this much.
+/// The time that clients get to reach a new leader. Until its tenure is this long, a leader adds this time to every lease's TTL.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(2);
 /// The time after which an expiry that has not been applied is proposed again.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of expiries that one call proposes for each group. This gives the same rate as etcd.
+/// The maximum number of expiries that one call proposes for each group. The engine calls about twice a second, which gives the
+/// same rate as etcd.
 pub(super) const MAX_EXPIRIES_PER_CALL: usize = 500;
 
 /// An expiry that was proposed and may not be applied yet. It is remembered so that it is not proposed again at every call.
@@ -82,8 +83,8 @@ pub(super) struct LeaseWork {
 }
 
 impl KvMachine {
-    /// A lease expires this long after its TTL. The response to a renewal may therefore promise the full TTL, provided that the
-    /// renewal has taken at most this time.
+    /// A lease expires only this long after the end of its TTL. The response to a renewal may therefore promise the full TTL,
+    /// provided that the renewal has taken at most this time.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
     /// Returns the remaining time of the lease `id`, which is zero if it does not exist. Never waits: returns `None` while the group
@@ -186,8 +187,8 @@ impl KvMachine {
         }
     }
 
-    /// Sets the function that tells which groups clients cannot reach yet. The leases of those groups do not age. Only the first
-    /// call counts.
+    /// Sets the function that selects the groups whose leases are paused, because clients cannot reach them yet, as during an
+    /// import. Paused leases do not age. Only the first call has an effect.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.lease_pause_filter.get_or_init(|| is_paused);
@@ -232,8 +233,8 @@ impl KvMachine {
         filter.is_some_and(|is_paused| is_paused(group))
     }
 
-    /// Finds the work that is due in each group that this node leads. It skips a group that is being changed or loaded, or in which
-    /// this member has the CORRUPT alarm.
+    /// Finds the work that is due in each group that this node leads. A group is skipped while it is being changed or loaded, and
+    /// while this member has the CORRUPT alarm in it.
     pub(super) fn find_lease_work(&self, leading: &Leading) -> Vec<LeaseWork> {
         let now = Instant::now();
         let slots = self.inner.all_slots().into_iter();
@@ -252,8 +253,8 @@ impl KvMachine {
 
 /// Records an expiry as proposed. Returns false if the same expiry is already pending.
 fn mark_pending(pending: &mut PendingExpiries, group: GroupId, expiry: &LeaseExpiry) -> bool {
-    let (lease, renewal_index) = ((group, expiry.id), expiry.renewed_by);
-    let earlier = pending.get(&lease);
+    let (lease_key, renewal_index) = ((group, expiry.id), expiry.renewed_by);
+    let earlier = pending.get(&lease_key);
     if earlier.is_some_and(|earlier| earlier.renewal_index == renewal_index) {
         return false;
     }
@@ -261,7 +262,7 @@ fn mark_pending(pending: &mut PendingExpiries, group: GroupId, expiry: &LeaseExp
         renewal_index,
         proposed_at: Instant::now(),
     };
-    pending.insert(lease, proposed);
+    pending.insert(lease_key, proposed);
     true
 }
 

@@ -1,7 +1,7 @@
 //! Recognises *light* entries, which touch only a few keys and need no disk access.
 //!
-//! The engine normally hands committed entries to a thread that may block. It can apply a light entry at once on its own thread,
-//! which saves that handover (see `KvMachine::apply_light`).
+//! The Raft engine normally hands committed entries to a thread that may block. The engine can apply a light entry at once on its
+//! own thread, which saves that handover (see `KvMachine::apply_light`).
 //!
 //! A group's *index* is its in-memory map from keys to revisions, which is loaded on demand.
 
@@ -19,7 +19,7 @@ const MAX_TXN_PARTS: usize = 16;
 
 /// Whether an entry is light. The group's index must be loaded, and this entry must be the next one to apply.
 pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
-    // The first entry of a term is not light. Applying it also restarts the clock of the group's leases.
+    // The first entry of a term is never light. Applying that entry also restarts the clock that measures the ages of the leases.
     if entry.kind != EntryKind::Normal || entry.term != group.state.term {
         return false;
     }
@@ -32,20 +32,22 @@ pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
         Request::DeleteRange(delete) => is_light_delete(group, delete),
         Request::Txn(txn) => is_light_txn(group, txn),
         Request::LeaseGrant(_) => true,
-        // With authentication, the caller's rights to each key of the lease are checked.
+        // With authentication, a renewal is not light, because the caller's permission for each key of the lease is checked.
         Request::LeaseRenew(_) => !group.auth.is_enabled(),
         _ => false,
     }
 }
 
-/// Whether the newest value of a key can be read without the disk. A write to the key keeps this true.
+/// Whether the newest value of a key can be read without the disk. A write caches its value, so the result stays true if an earlier
+/// operation of the same transaction writes the key.
 fn is_in_memory(group: &Group, name: &[u8]) -> bool {
     let live = group.keys.get(name).filter(|key| key.is_live());
     live.is_none_or(|key| group.cached_change_of(Some(key), key.modified).is_some())
 }
 
 fn is_light_put(group: &Group, put: &PutRequest) -> bool {
-    // `ignore_value` needs the old value. With authentication, a lease needs a check of the rights to all its keys.
+    // `ignore_value` needs the old value. With authentication, a put with a lease needs a permission check for all keys of that
+    // lease.
     !put.ignore_value
         && (put.lease == 0 || !group.auth.is_enabled())
         && (!put.prev_kv || is_in_memory(group, &put.key))
@@ -63,6 +65,7 @@ fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
     {
         return false;
     }
+    // The comparisons are evaluated here, because only the branch that will run must be light.
     let succeeds = txn
         .compare
         .iter()
@@ -72,6 +75,7 @@ fn is_light_txn(group: &Group, txn: &TxnRequest) -> bool {
         Some(request_op::Request::RequestPut(put)) => is_light_put(group, put),
         Some(request_op::Request::RequestDeleteRange(delete)) => is_light_delete(group, delete),
         Some(request_op::Request::RequestRange(range)) => {
+            // Only a read of one key at the newest revision is light.
             range.range_end.is_empty() && range.revision == 0 && is_in_memory(group, &range.key)
         }
         Some(request_op::Request::RequestTxn(_)) | None => false,

@@ -12,9 +12,9 @@
 //!
 //! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
-//! The engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true applied
-//! index, so a restart replays them. Only their responses are lost. A request therefore waits for its group to load before it is
-//! proposed ([`KvMachine::load`]).
+//! The Raft engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true
+//! applied index, so a restart replays any entries that were still deferred. The responses to deferred entries are always lost. A
+//! request therefore waits for its group to load before it is proposed ([`KvMachine::load`]).
 //!
 //! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
 
@@ -32,7 +32,7 @@ use super::{Inner, KvMachine, Memory, Slot, damaged};
 use crate::error::{KvError, StoreError, is_transient};
 use crate::group::Group;
 
-/// The number of rows above which a group is loaded in the background. Indexing this many takes about ten milliseconds.
+/// The number of stored rows above which a group is loaded in the background. Indexing this many rows takes about ten milliseconds.
 pub(super) const MAX_INLINE_LOAD_ROWS: u64 = 2_000;
 /// How long the apply stage waits for the lock of a group that is being read or loaded.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
@@ -53,7 +53,8 @@ pub(super) struct Deferred {
     entries: Option<Vec<Entry>>,
     /// The total size of their payloads.
     bytes: usize,
-    /// The error of a deferred entry. The engine gets it with the next entry, and replaces the group's state.
+    /// The error of a deferred entry. The engine gets this error as the outcome of the next entry, and then replaces the group's
+    /// state.
     error: Option<GroupError>,
 }
 
@@ -91,7 +92,7 @@ impl Deferred {
         }
     }
 
-    /// Returns the error that has halted the group, if any.
+    /// Returns the error of a deferred entry, if one has failed. The group then applies no further entries.
     pub(super) fn error(&self) -> Option<GroupError> {
         self.error.clone()
     }
@@ -195,8 +196,9 @@ impl Inner {
                 slot.refresh_copies(&memory);
             }
             Err(error) if !error.is_damage() => return Err(error),
-            Ok(None) | Err(_) => {} // the tree is empty or damaged
+            Ok(None) | Err(_) => {} // the group's LSM tree is empty or damaged
         }
+        // An idle group keeps no files open.
         self.store.close(id);
         Ok(())
     }
@@ -210,7 +212,7 @@ impl Inner {
         ) {
             return Ok(());
         }
-        // This lock must be taken before `memory`, so waiting for it here could deadlock.
+        // The lock order puts `checkpoint_lock` before `memory`, so waiting for it here could deadlock.
         let checkpoint_lock = slot.checkpoint_lock.try_lock();
         memory.transition(Memory::Loading);
         slot.refresh_copies(&memory);
@@ -255,15 +257,16 @@ impl Inner {
         Ok(())
     }
 
-    /// Frees the index of a fully stored group, unless it is pinned or was used since the scheduler's last round.
+    /// Frees the index of a group whose changes are all on disk. The index stays if a request has pinned it, or if it was used
+    /// since the background scheduler's last round.
     pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
         let checkpoint_lock = slot.checkpoint_lock.lock();
         let mut memory = slot.memory.write();
         let Memory::Loaded(group) = &mut *memory else {
             return;
         };
-        // This thread clears the flag and then reads the pins. A request adds its pin and then reads the flag. So at least one of
-        // the two sees the other's write.
+        // This thread clears `is_loaded` and then reads `pins`. A request adds its pin and then reads `is_loaded`. So at least one
+        // of the two sees the other's write.
         slot.is_loaded.store(false, Ordering::SeqCst);
         // The index is still needed while the group has changes that are not on disk, or a compaction is still deleting rows.
         let is_idle = !slot.is_used.load(Ordering::SeqCst)
@@ -286,8 +289,8 @@ impl Inner {
     /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred. No client
     /// receives the responses, so they get a memory budget of zero bytes.
     ///
-    /// If the caller holds `checkpoint_lock`, checkpoints are written in between. Otherwise: 1. a few small entries delete all
-    /// keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
+    /// If the caller holds `checkpoint_lock`, checkpoints are written between the entries. Without those checkpoints: 1. a few
+    /// small entries delete all keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
     fn apply_deferred(
         &self,
         id: GroupId,
@@ -318,13 +321,13 @@ impl Inner {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
                     checkpoint_lock = None;
                 }
-                let failed = match self.apply_to_outcome(id, memory, &entry, &mut 0, &mut halted) {
+                let failure = match self.apply_to_outcome(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,
                     Err(error) => GroupError::Damaged(error.to_string()),
                 };
-                tracing::error!(group = %id, index = %entry.index, error = %failed, "a late entry is not applied");
-                slot.deferred.lock().error.get_or_insert(failed);
+                tracing::error!(group = %id, index = %entry.index, error = %failure, "a late entry is not applied");
+                slot.deferred.lock().error.get_or_insert(failure);
             }
         }
     }
@@ -380,9 +383,10 @@ impl Inner {
         }
     }
 
-    /// Loads a small group in the apply stage. Returns false after a transient error, for which the other groups must not wait.
-    /// Any other error recurs when the first entry is applied.
+    /// Loads a small group in the apply stage. Returns false after a transient error. The caller then defers the entries, so that
+    /// the other groups need not wait for a retry. Any other error recurs when the first entry is applied.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
+        // A group with nothing in memory is loaded or created when its first entry is applied.
         if matches!(memory, Memory::Absent) {
             return true;
         }
@@ -393,7 +397,8 @@ impl Inner {
         !loaded.is_err_and(|error| is_transient(&error))
     }
 
-    /// Loads a group on a background thread. Retries after an error for as long as deferred entries wait. A removed group has none.
+    /// Loads a group on a background thread. Retries after an error for as long as deferred entries wait. The removal of the group
+    /// drops those entries, and so ends the retries.
     pub(super) fn load_job(&self, id: GroupId) {
         let _pin = self.pin(id);
         let load = || self.read_with_index(id, |_| ());
@@ -407,7 +412,7 @@ impl Inner {
             }
             thread::sleep(RETRY_PERIOD);
         }
-        // Unloads other groups if the indexes now exceed their memory limit. The argument is the size of a further index to fit.
+        // Unloads other groups if the indexes now exceed their memory limit. The argument 0 means that no further index must fit.
         self.evict_indexes(0);
     }
 }

@@ -22,6 +22,7 @@ use crate::command::Request;
 use crate::model::Model;
 use crate::snapshot::tests::Source;
 
+/// One random action of the test.
 #[derive(Debug, Clone)]
 enum Step {
     Apply(Request),
@@ -31,12 +32,13 @@ enum Step {
     Expire(i64),
     /// Reads a range at this fraction of the newest revision.
     Range(RangeRequest, f64),
+    /// Writes all applied entries to the on-disk store.
     Flush,
-    /// Finishes the background work and evicts all values, so that reads must use the store.
+    /// Finishes the background work and evicts all cached values, so that reads must use the store.
     Evict,
     /// Simulates a crash and a restart, which replays the missing entries.
     Reopen,
-    /// Continues on another machine, which restores the group from a snapshot.
+    /// Continues on a new state machine, which restores the group from a snapshot.
     Move,
     /// Applies these requests, and undoes them by restoring an earlier snapshot.
     Rewind(Vec<Request>),
@@ -81,7 +83,7 @@ prop_compose! {
             prev_kv,
             ignore_value,
             ignore_lease,
-            // Only the ids 1 and 2 are used. Higher values make a put without a lease more likely.
+            // Only the lease ids 1 and 2 are used. Higher random values become 0, which makes a put without a lease more likely.
             lease: if ignore_lease || lease > 2 { 0 } else { lease },
         }
     }
@@ -141,7 +143,7 @@ fn compare() -> impl Strategy<Value = Compare> {
 }
 
 fn txn() -> impl Strategy<Value = TxnRequest> {
-    let of = |op: BoxedStrategy<Op>| {
+    let txn_of = |op: BoxedStrategy<Op>| {
         let ops = vec(op.prop_map(|op| RequestOp { request: Some(op) }), 0..4);
         (vec(compare(), 0..2), ops.clone(), ops).prop_map(|(compare, success, failure)| {
             TxnRequest {
@@ -159,8 +161,8 @@ fn txn() -> impl Strategy<Value = TxnRequest> {
             Op::RequestRange(RangeRequest { revision, ..range })
         }),
     ];
-    let inner = of(op.clone().boxed()).prop_map(Op::RequestTxn);
-    of(prop_oneof![5 => op, 1 => inner].boxed())
+    let nested = txn_of(op.clone().boxed()).prop_map(Op::RequestTxn);
+    txn_of(prop_oneof![5 => op, 1 => nested].boxed())
 }
 
 pub(super) fn request() -> impl Strategy<Value = Request> {
@@ -181,7 +183,7 @@ fn step() -> impl Strategy<Value = Step> {
         24 => request().prop_map(Step::Apply),
         2 => (0.0..1.1).prop_map(Step::Compact),
         1 => (1..4_i64).prop_map(Step::Expire),
-        12 => (range(), 0.0..1.1).prop_map(|(range, share)| Step::Range(range, share)),
+        12 => (range(), 0.0..1.1).prop_map(|(range, fraction)| Step::Range(range, fraction)),
         1 => Just(Step::Flush),
         2 => Just(Step::Evict),
         2 => Just(Step::Reopen),
@@ -194,8 +196,8 @@ fn step() -> impl Strategy<Value = Step> {
 fn check(mut bench: Bench, model: &mut Model, step: Step) -> Bench {
     match step {
         Step::Apply(request) => apply(&mut bench, model, &request),
-        Step::Compact(share) => {
-            let revision = scaled(model.revision(), share);
+        Step::Compact(fraction) => {
+            let revision = scaled(model.revision(), fraction);
             let request = CompactionRequest {
                 revision,
                 physical: false,
@@ -210,8 +212,8 @@ fn check(mut bench: Bench, model: &mut Model, step: Step) -> Bench {
                 &Request::LeaseExpire(LeaseExpiry { id, renewed_by }),
             );
         }
-        Step::Range(mut request, share) => {
-            request.revision = scaled(model.revision(), share);
+        Step::Range(mut request, fraction) => {
+            request.revision = scaled(model.revision(), fraction);
             check_range(&bench, model, &request);
         }
         Step::Flush => bench.machine.flush().unwrap(),
@@ -231,13 +233,13 @@ fn apply(bench: &mut Bench, model: &mut Model, request: &Request) {
 /// Compares a range read with the model, on both read paths. `range_now` never blocks, and returns `None` if it would have to.
 /// `range_after` may block.
 fn check_range(bench: &Bench, model: &Model, request: &RangeRequest) {
-    let now = bench
+    let nonblocking = bench
         .machine
         .range_now(GROUP, bench.last(), &Credentials::None, request);
-    let read = bench
+    let blocking = bench
         .machine
         .range_after(GROUP, bench.last(), &Credentials::None, request);
-    for got in now.into_iter().chain([read]) {
+    for got in nonblocking.into_iter().chain([blocking]) {
         let got = got.map_err(|error| match error {
             KvError::Refused(refusal) => refusal,
             error => panic!("{error}"),
@@ -251,9 +253,9 @@ fn check_range(bench: &Bench, model: &Model, request: &RangeRequest) {
     clippy::cast_precision_loss,
     reason = "any revision will do"
 )]
-/// Returns the revision at the fraction `share` of `revision`.
-fn scaled(revision: i64, share: f64) -> i64 {
-    (revision as f64 * share) as i64
+/// Returns the revision at this fraction of `revision`.
+fn scaled(revision: i64, fraction: f64) -> i64 {
+    (revision as f64 * fraction) as i64
 }
 
 fn evict_values(machine: &KvMachine) {
@@ -280,7 +282,7 @@ fn move_to_new_machine(bench: Bench) -> Bench {
 
 /// Changes the group, then restores its earlier state.
 fn rewind(bench: &mut Bench, requests: Vec<Request>) {
-    let (entries, last, state) = (
+    let (log_length, last_index, state) = (
         bench.log.len(),
         bench.last(),
         state_of(&bench.machine, GROUP),
@@ -289,8 +291,8 @@ fn rewind(bench: &mut Bench, requests: Vec<Request>) {
     for request in requests {
         bench.request(request).ok();
     }
-    bench.log.truncate(entries);
-    restore(&bench.machine, GROUP, last, Source::new(&state)).unwrap();
+    bench.log.truncate(log_length);
+    restore(&bench.machine, GROUP, last_index, Source::new(&state)).unwrap();
     assert_eq!(bench.machine.hash(GROUP, 0).unwrap(), hash);
 }
 
