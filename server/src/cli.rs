@@ -1,4 +1,6 @@
-//! The command line. `tree.rs` lists the top-level subcommands. `backup`, `cluster`, `group`, `kv` and `node` each have a folder.
+//! Defines the command line of the `multiraft` program, and runs the subcommands that act as clients of a node.
+//!
+//! `tree.rs` lists the top-level subcommands. `backup`, `cluster`, `group`, `kv` and `node` each have a folder.
 //!
 //! Invariants:
 //! - The exit code is 0 for success, 1 for a failure, and 2 for an invalid command line or configuration.

@@ -1,4 +1,7 @@
-//! Runs `certs revoke`, which maintains the certificate revocation lists (CRLs) of both CAs: `ca.crl` and `peer-ca.crl`.
+//! Runs `certs revoke`, which maintains the certificate revocation lists (CRLs) of a cluster's two CAs.
+//!
+//! `ca.crl` belongs to the CA for clients, and `peer-ca.crl` to the CA for connections between nodes. A CA's files are `NAME.pem`,
+//! `NAME.key` and `NAME.crl`, all in `dir`. The parameter `name` is that file stem.
 
 use std::error::Error;
 use std::io::Write;
@@ -12,6 +15,7 @@ use x509_parser::prelude::{Pem, parse_x509_pem};
 use super::{AUTHORITY_DAYS, Authority, CLIENT_CA, DAY, PEER_CA, path, refused};
 use crate::cli::{Failure, RevokeArgs, print_line, print_message};
 
+/// Adds each certificate to the CRL of the CA that signed it. Both CRL files are rewritten, even if no certificate is given.
 pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), Failure> {
     let authorities = [
         (CLIENT_CA, Authority::open(dir, CLIENT_CA)?),
@@ -82,8 +86,8 @@ fn read_pem_blocks(file: &Path) -> Result<Vec<PemBlock>, Box<dyn Error>> {
 
 /// Returns the newest CRL of each CA in `NAME.pem`, or `None` for a CA that has none.
 ///
-/// That file holds several CAs during a rotation. The first one is the CA whose key is in `dir`. If a CRL file exists but lacks
-/// that CA's list, this fails, because a new list would lose the earlier revocations.
+/// `NAME.pem` holds several CAs while one CA replaces another. The first is the signing CA, whose key is in `dir`. The function fails
+/// if `NAME.crl` exists but lacks the signing CA's list, because a new list would lose the earlier revocations.
 fn newest_crls(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
     let file = path(dir, name, "crl");
     let exists = file.try_exists()?;
@@ -126,6 +130,7 @@ fn add_to_crl(
         invalidity_date: None,
     };
     let (mut revoked, mut crls) = (Vec::new(), newest_crls(dir, name)?.into_iter());
+    // The first CRL is that of the signing CA. Its revocations are copied into the new list.
     if let Some((pem, _)) = crls.next().flatten() {
         for old in parse_x509_crl(&pem.contents)?.1.iter_revoked_certificates() {
             revoked.push(revocation(

@@ -1,9 +1,9 @@
-//! Issues client certificates for a tenant, which is the user of one group.
+//! Issues client certificates for `multiraft group credentials`. Each belongs to a *tenant*: the set of clients of one group.
 //!
 //! A certificate identifies its tenant by three numbers:
 //! - The random id of the cluster's *directory*, the Raft group that holds its metadata. All clusters number their groups from the
-//!   same first id, so the next number alone could name a tenant of another cluster.
-//! - The tenant id, which is the id of the tenant's first group.
+//!   same first id, so a tenant id alone could also match a tenant of another cluster.
+//! - The tenant id, which is the id of the tenant's first group. It stays the same when a restore replaces that group with a new one.
 //! - The generation, which is the version number of the tenant's credentials.
 
 use std::error::Error;
@@ -38,7 +38,8 @@ impl KeyAndCertificate {
     }
 }
 
-/// A tenant's own CA, for one generation of its credentials. The nodes trust it once the group's record has its public key.
+/// A tenant's own CA, for one generation of its credentials. The nodes trust this CA once the directory has its public key in the
+/// group's record.
 pub(crate) struct OwnAuthority {
     /// The CA's own certificate and private key.
     pub files: KeyAndCertificate,
@@ -46,6 +47,7 @@ pub(crate) struct OwnAuthority {
 }
 
 impl OwnAuthority {
+    /// Generates a self-signed CA. Its key identifier encodes the three numbers that identify the tenant.
     pub fn generate(
         (directory_id, tenant_id): (u64, u32),
         generation: u32,
@@ -131,8 +133,8 @@ impl ClusterAuthority {
 
     /// Issues a tenant's client certificate, which has no host name.
     ///
-    /// The certificate includes [`TENANT_URI`], which restricts it to one group. A node that is not enrolled in the cluster's
-    /// directory cannot look up the tenant, and therefore rejects it.
+    /// The certificate includes [`TENANT_URI`], which restricts it to one group. A node that is not enrolled (registered) in the
+    /// cluster's directory cannot look up the tenant, and therefore rejects the certificate.
     pub fn sign(
         &self,
         name: &str,
@@ -155,6 +157,7 @@ impl ClusterAuthority {
     }
 }
 
+/// Returns the public key of the first certificate in a PEM file, or `None` if that certificate cannot be read.
 fn public_key_in(file: &Path) -> Option<Vec<u8>> {
     let (_, pem) = parse_x509_pem(&std::fs::read(file).ok()?).ok()?;
     Some(

@@ -1,4 +1,4 @@
-//! Chooses the advice that is printed after a failed call.
+//! Chooses the advice that `Failure::report` prints below the error message when a call to a node has failed.
 //!
 //! One gRPC code has many causes, so specific causes are checked before the code. An unknown cause gets no advice.
 //!
@@ -22,7 +22,8 @@ const OTHER_NODE: &str = "name another node in --endpoint";
 const WRONG_PROTOCOL: &str = "check that --endpoint is the address of the node's API, not that for Raft; a node with TLS needs --cacert";
 const REFUSED_CERTIFICATE: &str = "the node has refused the client's certificate: check that --cert is given, is signed by a CA \
     that the node trusts, and is neither expired nor revoked";
-/// This advice mentions certificates, because a node's TLS alert is lost if the connection closes while the client is writing.
+/// A closed connection can also mean a refused certificate: the node's TLS alert is lost if the connection closes while the client
+/// is writing. This advice therefore mentions certificates.
 const CONNECTION_CLOSED: &str = "the connection was closed. A node with TLS does that without --cacert, or if it refuses the \
     certificate in --cert. Also check that --endpoint is the address of the node's API, not that for Raft";
 const CLOSED_DURING_WRITE: &str = "the connection was closed, so a write may have taken effect: read before you repeat it. A node \
@@ -89,7 +90,7 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
     Some(match status.code() {
         Code::Unavailable if status_message::suggests_other_node(status) => OTHER_NODE,
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
-        // These codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
+        // These two codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
         Code::Unknown | Code::Cancelled => CONNECTION_CLOSED,
         _ if status_message::reports_invalid_frame(status) => WRONG_PROTOCOL,

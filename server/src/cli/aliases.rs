@@ -1,6 +1,7 @@
-//! The top-level subcommands of the first release, as hidden aliases with that release's flags and output.
+//! Keeps the top-level subcommands of the first release working, as hidden aliases with that release's flags and output.
 //!
-//! Each alias runs the command that replaced it. Only the differences are in this file.
+//! Each alias runs the subcommand that replaced it: `multiraft put` runs `multiraft kv put`, for example. This file converts the
+//! arguments, and restores the old output where the two differ.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -271,7 +272,8 @@ async fn first_reachable(mut connection: ConnectionArgs) -> Result<NodeArgs, Fai
 
 /// Selects group 1 if `--group` is absent, as the first release did regardless of the node's default group.
 ///
-/// A host name or a certificate that can select a group takes precedence, because group 1 would then be the wrong group.
+/// The group stays unspecified if the endpoint's host name (such as `orders.localhost`) or a client certificate may select a group,
+/// because group 1 could then be the wrong one.
 fn default_to_group_1(keys: &mut KeyArgs) {
     let ConnectionArgs { endpoint, cert, .. } = &keys.connection;
     let may_select_group =
@@ -281,6 +283,7 @@ fn default_to_group_1(keys: &mut KeyArgs) {
     }
 }
 
+/// Starts a new group with its initial members on each endpoint, and prints one result for each.
 async fn bootstrap(Members { members, group }: Members) -> Result<(), Failure> {
     let (group_id, connection) = (group.id, group.connection);
     let on_started = |endpoint: &str| {
@@ -321,6 +324,7 @@ async fn export(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
     print_response("export", args.connection.json, &backup, &text)
 }
 
+/// Imports a group from a file. The flags that later releases added keep their defaults.
 async fn import(BackupFile { file, group }: BackupFile) -> Result<(), Failure> {
     let (group, connection) = group.split();
     let source = SourceArgs {
@@ -350,16 +354,16 @@ fn print_old_import_result(
     if !args.connection.json {
         return print_line(&format!("{text}, sha256 {}", hex(&sha256)));
     }
-    let hash = Backup {
+    let hash_only = Backup {
         sha256,
         ..Backup::default()
     };
-    let hash = json_line("import", &hash)?;
+    let json = json_line("import", &hash_only)?;
     // The first release printed `index` as the first field of the object.
-    print_line(&hash.replacen('{', &format!(r#"{{"index":"{}","#, response.index), 1))
+    print_line(&json.replacen('{', &format!(r#"{{"index":"{}","#, response.index), 1))
 }
 
-/// Clears the fields that later releases added to a healthy node's status.
+/// Clears the status fields that later releases added, so that a healthy node's status prints as in the first release.
 fn clear_later_fields(mut status: StatusResponse) -> StatusResponse {
     status.peer_protocol.clear();
     status.command_format = 0;
@@ -421,6 +425,7 @@ async fn get(key: OsString, mut keys: KeyArgs) -> Result<(), Failure> {
     }
 }
 
+/// Lists a range of keys. Without an end, the range has all keys from the first one on, whereas `kv get` would read a single key.
 async fn range(mut args: GetArgs) -> Result<(), Failure> {
     default_to_group_1(&mut args.keys);
     args.end.get_or_insert_with(|| "\0".into()); // in etcd's API, this end means no upper bound

@@ -2,7 +2,7 @@
 //!
 //! `group restore` and `cluster restore` are also in this folder, because they read the same bucket.
 //!
-//! A point is a state of a group that can be restored, selected by revision or by time.
+//! A *point* is a state of a group that can be restored, selected by revision or by time.
 
 mod args;
 mod bucket_commands;
@@ -52,7 +52,8 @@ pub(crate) enum BackupSubcommand {
 
 impl BackupSubcommand {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        // A closed output pipe normally exits with 0. `Failure::loud` makes it a failure, because it may have interrupted the work.
+        // A closed output pipe normally gives exit code 0. `Failure::loud` turns it into a failure, for the subcommands whose work
+        // the closed pipe may have interrupted.
         match self {
             Self::Keygen { file } => bucket_commands::keygen(&file),
             Self::Now(args) => now::now(args).await.map_err(Failure::loud),
@@ -64,7 +65,8 @@ impl BackupSubcommand {
     }
 }
 
-/// Describes the chosen point as JSON. Its timeline is the group's history between two quorum recoveries or rollbacks.
+/// Describes the chosen point as JSON. A timeline is a branch of the group's history: each quorum recovery, or rollback of the
+/// nodes' volumes, starts a new one.
 fn point_json(choice: &Choice) -> Value {
     let (timeline, moment) = (choice.plan.timeline, choice.plan.moment);
     json!({"groupId": timeline.group, "timeline": timeline.number, "revision": moment.revision, "time": moment.time.to_string(), "warnings": choice.warnings})

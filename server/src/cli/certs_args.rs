@@ -1,4 +1,6 @@
-//! The arguments of `multiraft certs`.
+//! The arguments of `multiraft certs`, which creates a cluster's CAs, and issues and revokes certificates.
+//!
+//! The doc comments on the subcommands and flags are the text of `--help`.
 
 use std::path::PathBuf;
 
@@ -112,6 +114,7 @@ pub struct ClientCertArgs {
 
 /// Parses one seat, or a range such as `1-30`. Returns the first and the last seat.
 fn parse_seats(text: &str) -> Result<(u32, u32), String> {
+    // The node ids of one seat are `SEAT_STRIDE` apart, so seat numbers must be below that value.
     let seat = |text: &str| match text.parse() {
         Ok(seat @ 1..SEAT_STRIDE) => Ok(seat),
         Ok(seat) => Err(format!("{seat} is not in 1..{SEAT_STRIDE}")),

@@ -1,7 +1,7 @@
 //! The flags with which subcommands connect to running nodes.
 //!
-//! The directory is the cluster's metadata group. A node is enrolled if the directory has registered it. Such a node can forward
-//! calls to the other nodes.
+//! The directory is the cluster's metadata group. A node is enrolled if the directory has a record for it. An enrolled node can
+//! forward calls to the other nodes.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,10 @@
 //! The subcommands of `multiraft cluster`, and `multiraft top`.
 //!
 //! Most of them call the cluster's directory, which is the Raft group that records all nodes and groups. A node is enrolled once
-//! the directory has a record for it. The directory's planner places replicas, and replaces those of nodes that stop reporting.
+//! the directory has a record for it. The directory's planner places replicas, and replaces the replicas of *silent* nodes,
+//! which have stopped reporting. It does not move a *pinned* group.
+//!
+//! A *seat* is a machine's fixed number, under which each new disk gets a new node id. A *tenant* is the set of clients of one group.
 //!
 //! The doc comments on the subcommands and flags are the text of `--help`.
 
@@ -201,8 +204,8 @@ impl ClusterSubcommand {
                 connection,
             } => set(&settings, &connection).await,
             Self::Recover(args) => recover::recover_cluster(args).await,
-            // A closed pipe normally ends a command silently. `Failure::loud` reports it, because it may have interrupted the
-            // restore.
+            // A closed pipe normally ends a command silently. `Failure::loud` turns it into a failure, because the closed pipe
+            // may have interrupted the restore.
             Self::Restore(args) => Box::pin(cluster_restore::restore(args))
                 .await
                 .map_err(Failure::loud),

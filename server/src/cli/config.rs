@@ -8,7 +8,7 @@ use multiraft_server_service::config::Given;
 
 use super::{Failure, print_line, print_note};
 
-/// Prints the settings that result from the flags and the configuration file, and checks the files that they name.
+/// Prints the settings that result from the flags and the configuration file, and checks the files that the settings name.
 ///
 /// An unreadable file only causes a warning, because the node may run on another machine or as another user.
 pub(super) fn print(serve_flags: &Given) -> Result<(), Failure> {

@@ -1,7 +1,8 @@
 //! Warns before a subcommand reduces a group's redundancy or destroys its quorum, and asks for confirmation on a terminal.
 //!
 //! Each `*_risks` function returns the warnings for one kind of change, and [`ask`] prints them. Most of these functions read the
-//! directory, the metadata group that lists all nodes and groups. A zone is a failure domain, such as a rack.
+//! directory, the metadata group that lists all nodes and groups. A zone is a failure domain, such as a rack. A retired node is
+//! permanently removed from the cluster.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, stderr, stdin};
@@ -16,7 +17,7 @@ use multiraft_server_client::{Client, GroupRef};
 
 use super::{Failure, print_note};
 
-/// Prints the risks as warnings. If there are any and the session is interactive, fails unless the user confirms.
+/// Prints the risks as warnings. If there are any, and the program runs on a terminal, fails unless the user confirms.
 pub(super) fn ask(what: &'static str, risks: &BTreeSet<String>) -> Result<(), Failure> {
     warn(risks);
     if risks.is_empty() || !stdin().is_terminal() || !stderr().is_terminal() {
@@ -56,7 +57,8 @@ fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
     nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
-/// Returns the risks of changing a group's voters. `destination` lists their new nodes, or is empty if the cluster chooses them.
+/// Returns the risks of changing a group's voters. `voters` is their new number. `destination` lists their new nodes, or is empty
+/// if the cluster chooses the nodes.
 pub(super) async fn placement_risks(
     directory: &Directory,
     group: &GroupRef,
@@ -71,13 +73,14 @@ pub(super) async fn placement_risks(
     Ok(voter_risk.or(zone_risk).into_iter().collect())
 }
 
-/// Returns a risk if the groups of `node` would be spread over fewer zones without that node.
+/// Returns a risk if removing `node` leaves any of its groups with so few zones that the group tolerates fewer zone failures.
 pub(super) async fn zone_loss_risks(
     directory: &Directory,
     node: u32,
 ) -> Result<BTreeSet<String>, Failure> {
     let peers = directory.peers();
     let is_up = |id| peers.iter().any(|it| it.node_id == id && it.connected);
+    // Counts the zones that could hold replicas of a group with these members once `node` is gone.
     let remaining_zones = |members: &[u32]| {
         // `Wish` is the mode that the operator has set. A node that is down or in maintenance keeps its replicas, but gets no more.
         let eligible_nodes = directory.nodes().filter(|it| match it.wish() {
@@ -116,13 +119,14 @@ pub(super) async fn zone_loss_risks(
 /// Returns a risk if the group tolerates fewer failures once `node` is not a voter.
 pub(super) fn voter_loss_risk(group: &GroupStatus, node: u32) -> Option<String> {
     let name = group_label(group.group_id, &group.name);
-    // The API calls a learner `Observer`.
+    // The API calls a learner `Observer`. Every other role votes.
     let voters = (group.members.iter()).filter(|it| it.role() != Role::Observer);
     let remaining = voters.clone().filter(|it| it.node_id != node).count();
     reduction_risk(&name, "voters", voters.count(), remaining).filter(|_| remaining > 0)
 }
 
-/// Fetches the group's members from a replica, and returns the risk of [`voter_loss_risk`]. `node` defaults to that replica's node.
+/// Fetches the group's members through `client`, and passes them to [`voter_loss_risk`]. `node` defaults to the node that `client`
+/// is connected to.
 ///
 /// An unknown group yields no risk, because the membership change itself reports that error.
 pub(super) async fn removal_risks(
@@ -135,7 +139,8 @@ pub(super) async fn removal_risks(
     status.groups.iter().filter_map(risk).collect()
 }
 
-/// Returns a risk for each group on `nodes` that has no quorum without them. Nodes that are down or retired count as absent.
+/// Returns a risk for each group that has a member on `nodes`, and has no quorum without those nodes. Nodes that are down or
+/// retired count as absent.
 pub(super) async fn retirement_risks(
     directory: &Directory,
     nodes: &[u32],

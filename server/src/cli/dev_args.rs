@@ -1,7 +1,7 @@
-//! The arguments of `multiraft dev`.
+//! The arguments of `multiraft dev`, which runs a whole cluster on this host for development.
 //!
-//! In the help text, "a cluster with a directory" refers to the cluster's metadata group. That group runs a planner, which chooses
-//! the nodes of each group. A pinned group stays on the nodes that it was created on.
+//! In the help text, the directory in "a cluster with a directory" is the cluster's metadata group, not a folder. Its planner
+//! chooses the nodes of each group. A pinned group stays on the nodes that it was created on.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Shell completions and man pages, generated from the definition of the command line.
+//! Runs `multiraft completions` and `multiraft man`, which generate shell completions and man pages from the clap definitions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl Documentation {
 fn print_completions(program: Command, shell: Shell) -> Result<(), Failure> {
     let mut program = map_flags(program, without_optional_value);
     let name = program.get_name().to_owned();
-    // The generator panics if a write fails, so it writes to a buffer and not to standard output, which may be a closed pipe.
+    // The generator panics if a write fails, and standard output may be a closed pipe. The script therefore goes to a buffer first.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut program, name, &mut script);
     print_line(String::from_utf8_lossy(&script).trim_end())

@@ -1,12 +1,14 @@
-//! Accepts etcdctl's spellings for arguments that this program has under other names.
+//! Makes the command line accept etcdctl's spellings for arguments that this program has under other names. `tree.rs` applies them.
 //!
-//! Each spelling is a hidden flag that sets the default value of the program's own argument, so no subcommand has to read it.
+//! Each spelling is a hidden flag that sets the default value of the program's own argument, so no subcommand has to read the
+//! hidden flag.
 
 use clap::{Arg, ArgAction, Command};
 
 /// Adds etcdctl's spellings to the command and to all its subcommands.
 pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
-    // A global `--json` is skipped: clap copies it into subcommands, which would lack the hidden flag that it refers to.
+    // A global `--json` gets no `--write-out`. clap copies a global flag into the subcommands, where its conditional default would
+    // refer to a hidden flag that does not exist there.
     if find_argument(&command, "json").is_some_and(|json| !json.is_global_set()) {
         let flag = hidden_choice("write-out", ["simple", "table", "json"]).short('w');
         // `-w json` sets `--json`.
@@ -21,6 +23,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
         let flag = hidden_switch("from-key").conflicts_with("prefix");
         command = add_alias_flag(command, flag, "true", ("end", "\0")); // in etcd's API, this end means no upper bound
     }
+    // `--learner` sets `--role observer`, which is this program's name for a learner.
     if command.get_name() == "add" && find_argument(&command, "role").is_some() {
         command = add_alias_flag(
             command,
@@ -30,7 +33,7 @@ pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
         );
     }
     if command.get_name() == "get" && find_argument(&command, "key").is_some() {
-        // The flag does nothing, because `get` already prints only the value of a single key. It is rejected for a range.
+        // `--print-value-only` does nothing, because `get` already prints only the value of a single key. It is rejected for a range.
         let mut incompatible_ids = vec!["end", "prefix", "from-key", "keys_only", "count_only"];
         incompatible_ids.retain(|id| find_argument(&command, id).is_some());
         let flag = hidden_switch("print-value-only").requires("key");
@@ -48,6 +51,7 @@ fn find_argument<'a>(command: &'a Command, id: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|flag| flag.get_id() == id)
 }
 
+/// Returns a hidden flag that takes one of `values`.
 fn hidden_choice<const N: usize>(name: &'static str, values: [&'static str; N]) -> Arg {
     Arg::new(name).long(name).hide(true).value_parser(values)
 }

@@ -1,4 +1,5 @@
-//! Writes an export file atomically: the data goes to a temporary file, which is renamed when it is complete.
+//! Writes the snapshot file of `group export` and `backup export` atomically. The data goes to a temporary ("partial") file, which
+//! is renamed when it is complete.
 
 use std::ffi::OsString;
 use std::io;
@@ -32,7 +33,7 @@ pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
     Ok((File::from_std(file), name))
 }
 
-/// Syncs a directory, to make a rename durable. Succeeds if the file system does not support that.
+/// Syncs a directory, to make a rename durable. A file system that cannot sync directories causes no error.
 async fn sync_directory(path: &Path) -> io::Result<()> {
     let synced = File::open(path).await?.sync_all().await;
     synced.or_else(|error| match error.kind() {

@@ -130,7 +130,7 @@ impl Failure {
 
     /// Turns a closed pipe into an ordinary failure, which is reported and has exit code 1. A closed pipe is otherwise silent.
     ///
-    /// Subcommands that do more than print use this, because a closed pipe may have interrupted their work.
+    /// Subcommands that do more than print call this method, because a closed pipe may have interrupted their work.
     #[must_use]
     pub fn loud(self) -> Self {
         match self {

@@ -1,7 +1,7 @@
 //! Declares the subcommands of `multiraft group`, and dispatches each to its module.
 //!
-//! A group's *tenant* is the application that uses it. The *planner* is the part of the cluster that places replicas on nodes, and
-//! replaces failed ones. It leaves *pinned* groups alone.
+//! A group's *tenant* is the set of its clients. The *planner* is the part of the cluster that places replicas on nodes, and
+//! replaces failed replicas. It never changes the members of a *pinned* group.
 
 pub(super) mod backup_commands;
 mod create;
@@ -121,8 +121,8 @@ pub(crate) enum GroupSubcommand {
 
 impl GroupSubcommand {
     pub(crate) async fn run(self) -> Result<(), Failure> {
-        // A closed output pipe normally ends a command silently. `Failure::loud` reports it as a failure, for the commands whose
-        // work it may have interrupted.
+        // A closed output pipe normally ends a command silently. `Failure::loud` turns it into a failure, for the commands whose
+        // work the closed pipe may have interrupted.
         match self {
             Self::Create { args, flags } => create::create(args, flags).await,
             Self::List { args, flags } => list::list(args, flags).await,

@@ -1,6 +1,7 @@
-//! The flags that select a backup bucket, and a point in time or a revision to read from it.
+//! The flags that the `backup` and `restore` subcommands share. They select a backup bucket, and a time or a revision to read from it.
 //!
-//! A bucket can hold the backups of several clusters. Each is identified by the random id of its directory (its metadata group).
+//! A bucket can hold the backups of several clusters. Each cluster is identified by the random id of its directory (its metadata
+//! group). The *records* are the directory's entries for nodes and groups.
 
 use std::path::PathBuf;
 

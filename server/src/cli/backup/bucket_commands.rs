@@ -1,7 +1,8 @@
 //! Runs `backup keygen`, `verify`, `export` and `forget`. These subcommands need no running node.
 //!
-//! The bucket holds the groups' data, and the cluster's metadata records. A tenant is the user of a group. A restore moves the
-//! tenant to a new group, so the backups of one tenant can span several groups.
+//! The backup bucket holds the groups' data, and the *records* of the cluster's *directory* (its metadata group). A *tenant* is the
+//! set of clients of one group. A restore moves the tenant to a new group, so the backups of one tenant can span several groups. A
+//! group is *live* until it is deleted.
 
 use std::collections::BTreeSet;
 use std::io::BufWriter;
@@ -29,10 +30,11 @@ use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_message, print_note};
 
+/// Runs `backup keygen`, which appends a new encryption key to the key file.
 pub(super) fn keygen(file: &Path) -> Result<(), Failure> {
     let (id, earlier_key_count) =
         keys::generate(file).map_err(|error| Failure::node("backup keygen", error))?;
-    // This lists the key file in `.gitignore`.
+    // `ignore_secret` adds the key file to `.gitignore`.
     ignore_secret(file);
     let advice = match earlier_key_count {
         0 => "Nothing can be restored without this file: keep a copy outside the cluster.",
@@ -71,6 +73,7 @@ fn key_names(ids: &BTreeSet<u64>) -> Vec<String> {
     ids.iter().map(|id| format!("{id:016x}")).collect()
 }
 
+/// Runs `backup verify`, which checks the records and then each selected group. Fails at the end if any check has failed.
 pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     let location = args.bucket.location()?;
     // `Fallback::TheOnlyOne`: if `--directory` selects no cluster, the bucket must hold the backups of exactly one.
@@ -93,12 +96,14 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         print_note(&format!("records: {error}"));
     }
     let mut verdicts = pin!(verification.groups());
-    // `reading` prints the number of bytes read while it waits.
+    // `reading` waits for the next group's result (its verdict), and meanwhile prints the number of bytes read.
     while let Some(verdict) = source.reading(verdicts.next()).await {
         let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
+        // `complete` is the time up to which the bucket has all changes of the group.
         let complete_until = verdict.complete.filter(|_| is_live(group));
-        // A backup heartbeat is an object that a node writes to show that the backups of its idle groups are current.
+        // A backup heartbeat is an object that a node writes to show that the backups of its idle groups are current. The
+        // group's backup has stopped if a running leader would by now have reported a later time than `complete_until`.
         let heartbeats = &source.tenants.heartbeats;
         let has_stopped =
             complete_until.is_some_and(|it| heartbeats.is_overdue(it, verification.began));
@@ -156,6 +161,7 @@ pub(crate) struct ExportPointArgs {
     bucket: BucketArgs,
 }
 
+/// Runs `backup export`, which writes a group's state at one time or revision as an etcd snapshot file.
 pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
     let destination = Destination {
         path: &args.file,

@@ -1,7 +1,7 @@
 //! Runs `cluster restore`, which restores all groups of a continuous backup into a new cluster.
 //!
 //! The backup includes the old cluster's *directory*, its metadata group. The directory lists the *tenants*, each of which is the
-//! user of one group. A *purged* group, whose data was erased after its deletion, is skipped.
+//! set of clients of one group. A *purged* group, whose data was erased after its deletion, is skipped.
 
 use clap::Args;
 use futures_util::StreamExt;
@@ -44,21 +44,22 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
         options: args.connection.options(),
     };
     let restore = prepare(request, args.bucket.location()?).await?;
-    let (count, mut finished_count, mut failures) = (restore.wanted.len(), 0, Vec::new());
+    let (total, mut finished_count, mut failures) = (restore.wanted.len(), 0, Vec::new());
     let (source, mut outcomes) = (&restore.source, restore.run());
-    let directory = source.directory();
-    // A running cluster writes heartbeat objects to the bucket, so the last one shows when it was last alive.
+    let directory_id = source.directory();
+    // A running cluster writes heartbeat objects to the bucket, so the newest heartbeat shows when the old cluster last ran.
     let last_heartbeat = source.tenants.heartbeats.last();
     let last_heartbeat =
         last_heartbeat.map_or(String::new(), |it| format!(", and was last alive at {it}"));
     print_note(&format!(
-        "directory {directory} has {}{last_heartbeat}",
-        groups(count)
+        "directory {directory_id} has {}{last_heartbeat}",
+        groups(total)
     ));
     // `reading` prints the progress while it waits for the next group.
     while let Some((group, outcome)) = source.reading(outcomes.next()).await {
         let title = group_title(group);
-        let (outcome, mut json, text) = match outcome {
+        // `choice` describes the revision and time that were selected for the group.
+        let (outcome_name, mut json, text) = match outcome {
             Ok(Outcome::Exists) => (
                 "exists",
                 json!({"groupId": group.group_id}),
@@ -89,17 +90,17 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
                 ("failed", json, format!("has failed: {failure}"))
             }
         };
-        (json["outcome"], json["name"]) = (outcome.into(), group.name.clone().into());
+        (json["outcome"], json["name"]) = (outcome_name.into(), group.name.clone().into());
         finished_count += 1;
-        let text = format!("{finished_count}/{count} {title} {text}");
+        let text = format!("{finished_count}/{total} {title} {text}");
         print_either(args.connection.json, &json, &text)?;
     }
     if failures.is_empty() {
         return Ok(());
     }
-    let (count, failures) = (groups(failures.len()), failures.join("\n  "));
+    let (failed_groups, failures) = (groups(failures.len()), failures.join("\n  "));
     Err(Failure::Incomplete {
         what: WHAT,
-        left: format!("{count} failed:\n  {failures}"),
+        left: format!("{failed_groups} failed:\n  {failures}"),
     })
 }

@@ -1,7 +1,7 @@
 //! Runs `group restore`, which restores one group from the continuous backup, in place or as a clone.
 //!
-//! A restore always creates a new group. A *tenant* is the user of a group, and owns its name, certificates and settings. The new
-//! group either replaces the tenant's old group, or belongs to a new tenant (a clone).
+//! A restore always creates a new group. A *tenant* is the set of clients of one group, and owns the group's name, certificates and
+//! settings. The new group either replaces the tenant's old group, or belongs to a new tenant (a clone).
 
 use clap::{ArgGroup, Args};
 use multiraft_proto::cluster::GroupRecord;
@@ -59,6 +59,7 @@ pub(crate) struct RestoreArgs {
     connection: ConnectionArgs,
 }
 
+/// Parses the name of a clone. An id is rejected, because the directory (the cluster's metadata group) assigns the ids.
 fn parse_name(text: &str) -> Result<String, String> {
     match parse_group(text)? {
         GroupRef::Name(name) => Ok(name),
@@ -98,6 +99,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     )
 }
 
+/// Describes a finished restore as JSON: the restored revision and time, and the new group.
 pub(super) fn restored_json(choice: &Choice, new_group: &GroupRecord) -> Value {
     let mut json = point_json(choice);
     json["name"] = new_group.name.clone().into();

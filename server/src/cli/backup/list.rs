@@ -1,7 +1,7 @@
 //! Runs `backup list`, which shows the ranges of revisions that can be restored, and the gaps between them.
 //!
-//! The output has one entry for each timeline of each group. A timeline is a branch of the group's history. A quorum recovery or a
-//! rollback starts a new one.
+//! The output has one entry for each timeline of each group. A timeline is a branch of the group's history. A quorum recovery, or a
+//! rollback of the nodes' volumes, starts a new timeline.
 
 use std::io::{IsTerminal, stdout};
 
@@ -39,12 +39,12 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     // backups of only one cluster.
     let source =
         &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
-    // A restore replaces a group with a new one for the same owner (tenant). The lineage is the sequence of those groups.
+    // A restore replaces a group with a new one for the same clients (the tenant). A lineage is the sequence of one tenant's groups.
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
     };
-    // A group that no longer serves clients is listed only if the bucket still has its folder.
+    // A deleted (not live) group is listed only if the bucket still has its folder. `work` runs the closure on a thread that may block.
     let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
     groups.retain(|group| is_live(group) || ids_in_bucket.binary_search(&group.group_id).is_ok());
     if !args.json {
@@ -73,9 +73,10 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Describes one timeline of a group, as JSON and as text.
+/// Describes one timeline of a group, as JSON and as text. `timeline_objects` must not be empty.
 fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -> (Value, String) {
-    let (directory, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
+    // A group is dropped if the directory was rolled back to a state that has no record of the group.
+    let (directory_id, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
     let (newest, ranges) = (
         timeline_objects[timeline_objects.len() - 1].name,
         ranges(timeline_objects),
@@ -126,7 +127,7 @@ fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -
         }
     }
     let json = json!({
-        "directoryId": directory.to_string(), "groupId": group.group_id, "name": group.name, "tenantId": group.tenant_id,
+        "directoryId": directory_id.to_string(), "groupId": group.group_id, "name": group.name, "tenantId": group.tenant_id,
         "isLive": is_live(group), "timeline": timeline, "objects": timeline_objects.len(), "bytes": bytes,
         "ranges": restorable, "gaps": gaps,
         "isDropped": is_dropped,

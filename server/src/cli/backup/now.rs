@@ -38,6 +38,8 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
         ..ListGroupsRequest::default()
     };
     let mut selected = directory.list(request).await?.groups;
+    // The backup omits groups whose data is erased (purged), and groups that are still being created or restored. Such a group is an
+    // error if the user has named it, and is otherwise skipped.
     if let Some(group) = selected
         .iter()
         .find(|group| !args.groups.is_empty() && !is_backed_up(group))

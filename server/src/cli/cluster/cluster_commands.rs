@@ -17,8 +17,8 @@ use crate::cli::record_text::{print_changed, print_warnings, time_text};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 const NO_DOWNGRADE_NOTE: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
-/// How long `init` waits for a local node (`--waiting-seat`) by default. The other nodes may still be starting, and their names may
-/// not resolve yet.
+/// The default timeout of `cluster init --waiting-seat`, which creates the cluster through a node on this host. The timeout is long,
+/// because the other nodes may still be starting, and their host names may not resolve yet.
 const WAITING_SEAT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates the cluster's directory through the endpoints, or through a local node if `waiting_node_dir` is given.
@@ -31,7 +31,7 @@ pub(super) async fn init(
 ) -> Result<(), Failure> {
     print_note(NO_DOWNGRADE_NOTE);
     let adoption = match waiting_node_dir {
-        // Writes the request as a file into the data folder, and waits until the node has executed it.
+        // `order` writes the request as a file into the data folder, and waits until the node has executed the request.
         Some(dir) => founding_order::order(
             dir,
             &request,
@@ -74,8 +74,8 @@ fn print_adoption(
     let is_or_are = if nodes.len() == 1 { "is" } else { "are" };
     let (nodes, group_count_text) = (nodes_phrase(&nodes), groups(adoption.groups as usize));
     let text = match (adoption.was_done, is_dry_run) {
-        // No nodes or groups are listed here, because the response to a repeated request omits the endpoint and the enrolled
-        // groups.
+        // All nodes were already enrolled. The message lists no nodes or groups, because the response to a repeated request omits
+        // the endpoint's node and the enrolled groups.
         (true, _) => "the nodes are enrolled already".to_owned(),
         (false, true) => format!("{nodes} would be enrolled, with {group_count_text}"),
         (false, false) => format!("{nodes} {is_or_are} enrolled, with {group_count_text}"),
@@ -97,6 +97,7 @@ fn print_adoption(
     })
 }
 
+/// Runs `cluster set`. A setting whose flag is absent is sent as 0, which leaves that setting unchanged.
 pub(super) async fn set(settings: &Settings, connection: &ConnectionArgs) -> Result<(), Failure> {
     let request = UpdateClusterRequest {
         dead_after_millis: settings.dead_after.unwrap_or_default(),

@@ -89,7 +89,7 @@ fn plan_text(plan: &PlanResponse) -> String {
             .map(|replica_move| row(replica_move, "planned".to_owned())),
     );
     rows.add_rows(blocked.iter().map(blocked_row));
-    // Renders the table for the terminal's width, and hides the column `size` if necessary.
+    // `fitted` renders the table for the terminal's width, and hides the column `size` if necessary.
     let rows = fitted(rows, &["size"]);
     format!(
         "{rows}\n{} under way, {} planned, {} blocked.",
@@ -99,6 +99,7 @@ fn plan_text(plan: &PlanResponse) -> String {
     )
 }
 
+/// Returns the row of a group that needs a move but gets none, with the reason (the obstacle). The size column stays empty.
 fn blocked_row(group: &Blocked) -> [String; 4] {
     let state = format!("blocked: {}", escape(group.obstacle.as_bytes()));
     [

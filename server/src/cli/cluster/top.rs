@@ -1,4 +1,7 @@
 //! Runs `multiraft top`, which shows the overview page of the web console in a terminal.
+//!
+//! The data comes from one node. If the cluster has a *directory* (a Raft group that stores its metadata), the screen also shows
+//! the directory's report of the cluster's state, called the *survey*.
 
 mod check;
 mod directory;
@@ -61,7 +64,7 @@ pub struct TopArgs {
 /// The data for one screen.
 struct View {
     overview: OverviewResponse,
-    /// The cluster's state according to its directory (its metadata group). `None` if the node is not enrolled in one.
+    /// The cluster's state according to its directory. `None` if that call fails, as it does in a cluster without a directory.
     survey: Option<SurveyResponse>,
 }
 
@@ -109,6 +112,7 @@ fn screen_width() -> usize {
 async fn fetch_view(options: &Options) -> Result<View, Failure> {
     let client = Client::connect_any(options).await?;
     let (mut console, mut directory) = (client.console(), client.directory());
+    // `Client::answer` waits for a response, at most until the timeout.
     let (overview, survey) = tokio::join!(
         client.answer("top", console.overview(OverviewRequest {})),
         client.answer("top", directory.survey(SurveyRequest {}))
@@ -119,6 +123,7 @@ async fn fetch_view(options: &Options) -> Result<View, Failure> {
     })
 }
 
+/// Redraws the whole terminal with the view, or with the error that prevented fetching it.
 fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
     let (_, height) = terminal::size()?;
     let lines = match view {
@@ -146,7 +151,7 @@ fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
     Ok(stdout().flush()?)
 }
 
-/// Escapes the text, and gives it the colour of this state if standard output supports colours.
+/// Escapes the text, and gives it the colour of `health` if standard output supports colours.
 fn paint(health: Health, text: &str) -> String {
     escaped(text)
         .if_supports_color(Stream::Stdout, |text| {
@@ -234,6 +239,7 @@ fn backup_line(nodes: &[Node]) -> Option<String> {
         .clone()
         .map(|backup| backup.lag_millis.div_ceil(1000))
         .max()?;
+    // A gap is a range of revisions that was compacted before it reached the backup.
     let gaps: u64 = backups.map(|backup| backup.gaps).sum();
     Some(format!(
         "backup: {seconds} s behind; gaps since the nodes started: {gaps}"
@@ -268,9 +274,9 @@ fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
         );
     }
     let log = node.log.unwrap_or_default();
-    let [memory, file, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
+    let [memory, log_size, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
-    let sizes = optional_sizes([&memory, &file], directory_columns, width);
+    let sizes = optional_sizes([&memory, &log_size], directory_columns, width);
     format!(
         "{:>4}  {directory_columns}{:<9}{:>7}{:>8}{:>6.0}%{sizes}{free:>12}  {}",
         node.node_id,
@@ -336,6 +342,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         let visible_values = &values[..values.len().min(width - 26)];
         // A bar has one of eight heights.
         let level_height = visible_values.iter().copied().fold(0.0, f32::max) / 8.0;
+        // The bar is the tallest character whose level is below the value, or a space for 0.
         let bar = |value: &f32| {
             "▁▂▃▄▅▆▇█"
                 .chars()

@@ -1,4 +1,7 @@
 //! Runs `group export`, which writes a group as an etcd snapshot, and `group import`, which creates a group from etcd's data.
+//!
+//! An import reads a snapshot file or a running etcd. With `--follow`, it then keeps copying that etcd's changes. The API's message
+//! `Backup` describes a snapshot by its revision, size and hash.
 
 mod input;
 
@@ -78,11 +81,11 @@ impl BumpArgs {
     }
 }
 
-/// A function that prints the result once the imported group runs. It receives the start of the message, and appends details.
+/// A function that prints the result once the imported group runs. Its `&str` is the start of the message, to which it appends details.
 pub(in crate::cli) type PrintImportResult =
     fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
-/// Runs `group import`. `Failure::loud` makes a closed output pipe a failure, because it may have interrupted the import.
+/// Runs `group import`. `Failure::loud` turns a closed output pipe into a failure, because the import may be incomplete.
 pub(in crate::cli) async fn import(
     args: ImportArgs,
     bump: BumpArgs,
@@ -114,12 +117,12 @@ async fn import_and_follow(
         options.bump_revision = bump_revision;
         upload(&importer, group_id, options, &args, &source).await
     };
-    let from = match &args.file {
+    let source_name = match &args.file {
         Some(path) => input::name(path).display().to_string(),
         None => args.source.from.join(","),
     };
     let (group, first_endpoint) = (&args.group, new_group.client.endpoint());
-    let text = format!("group {group} runs at {first_endpoint} with the state of {from}");
+    let text = format!("group {group} runs at {first_endpoint} with the state of {source_name}");
     let on_started = |response: &ImportResponse| print_import_result(&args, &text, response);
     // Output errors are ignored: the import must continue even if standard output is closed.
     let on_joined = |node_id| {
@@ -128,13 +131,16 @@ async fn import_and_follow(
         }
     };
     let user = args.source.from_user.clone();
-    let following =
-        async |target, leases, from| follow(&args, target, source.clone(), leases, from).await;
-    let following = args.follow.then_some((user, following));
-    Box::pin(new_group.run(upload_snapshot, on_started, on_joined, following)).await // the future is large
+    let copy_changes = async |target, leases, from_revision| {
+        follow(&args, target, source.clone(), leases, from_revision).await
+    };
+    let following = args.follow.then_some((user, copy_changes));
+    Box::pin(new_group.run(upload_snapshot, on_started, on_joined, following)).await // boxed, because the future is large
 }
 
 /// Copies the source etcd's changes until a signal arrives and the group has caught up. A second signal aborts.
+///
+/// `target` is the new group, and `leases` is the task that keeps its imported leases alive.
 async fn follow(
     args: &ImportArgs,
     target: Target,
@@ -179,10 +185,10 @@ pub(super) async fn upload(
     source: &Source,
 ) -> Result<ImportResponse, Failure> {
     // The importer calls `send` with the sink for the snapshot's bytes.
-    let send = |to| async move {
+    let send = |sink| async move {
         match &args.file {
-            Some(path) => input::send(path, to).await,
-            None => Ok(source.send_snapshot(to).await?),
+            Some(path) => input::send(path, sink).await,
+            None => Ok(source.send_snapshot(sink).await?),
         }
     };
     let response = importer.import(group_id, options, send).await?;

@@ -1,6 +1,6 @@
 //! Runs `group create`. A new group's nodes are chosen either by the operator ("by hand") or by the planner.
 //!
-//! The planner is part of the directory, which is the cluster's metadata group. A cluster without one places all groups by hand.
+//! The planner is part of the directory, which is the cluster's metadata group. Without a directory, all groups are placed by hand.
 
 use std::collections::BTreeSet;
 
@@ -44,6 +44,7 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     let requested: Vec<&GroupRef> = requested
         .filter(|group| unique_names.insert(group.to_string()))
         .collect();
+    // A group is placed by hand if the operator lists its nodes, or gives it an id instead of a name.
     let has_nodes = !(args.nodes.is_empty() && args.members.is_empty());
     let is_placed_by_hand = |group: &&GroupRef| has_nodes || matches!(group, GroupRef::Id(_));
     if flags.zones.or(flags.policy.voters).is_some() && requested.iter().any(is_placed_by_hand) {
@@ -53,9 +54,10 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     }
     flags.policy.warn_of_missing_unit();
     let options = args.connection.options();
+    // `--zones` and the policy flags (such as `--quota`) need a directory. Otherwise `directory` is `None` if the cluster has none.
     let directory = match flags.zones {
         Some(_) => Some(Directory::connect("create", &options).await?),
-        // Groups that are placed by hand and have no settings do not need a directory.
+        // Groups that are placed by hand and have no settings work without a directory, so `if_any` ignores a failure to reach it.
         None if flags.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
             Directory::if_any("create", &options).await
         }
@@ -153,7 +155,8 @@ async fn create_by_hand(
     }
 }
 
-/// Waits until the directory lists a group that was placed by hand, so that the next command finds it. Then applies its settings.
+/// Waits until the directory lists a group that was placed by hand, so that the next command finds it. Then applies the
+/// group's settings.
 async fn apply_settings(
     directory: &Directory,
     group: &GroupRef,
@@ -178,6 +181,7 @@ async fn apply_settings(
     Ok(())
 }
 
+/// Prints the message about the group's dedicated port, unless the output is JSON.
 fn print_port(args: &CreateArgs, text: &str) -> Result<(), Failure> {
     if args.connection.json {
         Ok(())

@@ -1,7 +1,9 @@
-//! Runs `group credentials`, which issues, rotates and revokes the client certificates of a group's user (its tenant).
+//! Runs `group credentials`, which issues, rotates and revokes the client certificates of a *tenant*: the clients of one group.
 //!
 //! Each certificate has a generation number. A rotation starts the next generation, and a revocation invalidates the older ones.
 //! The directory (the cluster's metadata group) records the valid generations.
+//!
+//! A certificate is signed either by the cluster's CA, or by a new CA for that tenant alone (its "own authority").
 
 mod destination;
 mod formats;
@@ -106,6 +108,7 @@ pub(crate) struct CredentialsArgs {
 }
 
 impl CredentialsArgs {
+    /// Whether a new CA for this tenant alone signs the certificate. Kamaji needs one, because it signs further certificates itself.
     fn has_own_authority(&self) -> bool {
         self.own_authority || self.format == Some(Format::Kamaji)
     }
@@ -170,14 +173,15 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
     // `Request::run` calls `stage` to prepare the output before it changes the cluster. It calls `publish` afterwards, to deliver
     // that output. `Failure::loud` reports a closed pipe as a failure, because the credentials were then not delivered.
     let publish = |staged: Staged, group: &GroupRecord, generation| {
-        let (title, usage) = (group_title(group), staged.usage());
+        let (title, instructions) = (group_title(group), staged.usage());
         text.push(format!(
-            "{title}: credentials of generation {generation}{usage}"
+            "{title}: credentials of generation {generation}{instructions}"
         ));
         files = staged.publish().map_err(Failure::loud)?;
         Ok(())
     };
     let stage = |group: &GroupRecord, signed| stage(group, signed, urls, &args);
+    // `group` is the record from before the change, and `generation` is the newest generation.
     let (group, generation) = request.run(args.signer()?, stage, publish).await?;
     let mut oldest_generation = group
         .policy
@@ -206,7 +210,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
 }
 
 /// Warns about two likely mistakes: nodes that do not check client certificates, and a Kamaji group whose history is never
-/// compacted. Kamaji is an operator that hosts Kubernetes control planes.
+/// compacted. Kamaji is a Kubernetes operator that hosts Kubernetes control planes.
 fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
     if args.connection.cert.is_none() {
         print_note(

@@ -1,8 +1,8 @@
 //! Runs `group delete` and `group undelete`.
 //!
 //! A cluster may have a directory, which is a Raft group that stores its metadata. Such a cluster keeps a deleted group's data for
-//! a day, during which `undelete` can bring the group back, and then erases ("purges") it. Without a directory, this command
-//! removes the group from each of its nodes at once.
+//! a day, during which `undelete` can bring the group back, and then erases ("purges") the data. Without a directory, `delete`
+//! immediately removes the group from each of its nodes.
 
 use clap::Args;
 use multiraft_proto::cluster::group_record::State;

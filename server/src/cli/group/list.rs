@@ -1,6 +1,6 @@
 //! Runs `group list`, which lists all groups in the directory (the cluster's metadata group).
 //!
-//! In a cluster without a directory, it lists the groups on the endpoints.
+//! In a cluster without a directory, the subcommand lists the groups that run on the nodes in `--endpoint`.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ fn table_text(rows: &[Row]) -> String {
         "group", "name", "members", "leader", "port", "state", "policy", "size", "quota",
     ]);
     for (record, replica) in rows {
-        // The port in the record takes precedence over the one that a replica reports. Port 0 means none.
+        // A group can have a dedicated client port. The record's port takes precedence over the one that a replica reports. 0 means none.
         let port = record.policy.map_or(0, |policy| policy.port);
         let port = [port, replica.map_or(0, |replica| replica.port)]
             .into_iter()
@@ -109,7 +109,8 @@ fn state_text(record: &GroupRecord) -> String {
     }
 }
 
-/// Builds the JSON output. It has the shape of the endpoint's own status, as in a cluster without a directory.
+/// Builds the JSON output. It extends the status of the connected node (the endpoint), so that it has the same shape as in a cluster
+/// without a directory.
 ///
 /// The output includes all groups and nodes, and each group also has the fields of its record. A group without a replica on the
 /// endpoint has only those status fields that apply to the whole group.
@@ -151,7 +152,7 @@ fn json(
     Ok(output)
 }
 
-/// Merges two JSON objects into one.
+/// Merges two serialized JSON objects into one. If both have a field, the second object's value is kept.
 fn merged(objects: &[String; 2]) -> Value {
     let fields = objects.iter().flat_map(|object| {
         serde_json::from_str::<serde_json::Map<_, _>>(object).expect("a message is an object")

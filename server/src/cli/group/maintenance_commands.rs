@@ -1,4 +1,4 @@
-//! Runs the maintenance subcommands that leave a group's membership unchanged: `transfer`, `snapshot` and `compact-log`.
+//! Runs `group transfer`, `group snapshot` and `group compact-log`, the maintenance subcommands that leave the membership unchanged.
 
 use multiraft_proto::admin::{CompactLogRequest, MakeSnapshotRequest, TransferLeadershipRequest};
 use multiraft_server_client::Client;
@@ -27,22 +27,23 @@ pub(in crate::cli) async fn transfer(args: TransferArgs) -> Result<(), Failure> 
 /// Connects to the selected node, and returns the client and the group's id.
 ///
 /// If `--node` is absent and the endpoint has no replica, the directory (the cluster's metadata group) is asked for a node that has
-/// one.
+/// one. `what` names the subcommand in error messages.
 async fn connect_to_replica(
     what: &'static str,
     args: &ReplicaArgs,
 ) -> Result<(Client, u32), Failure> {
     let client = args.node.connect(what).await?;
     if args.node.id.is_none()
-        && let Ok((replica, group_id)) = client.find_replica(&args.group).await
+        && let Ok((replica_client, group_id)) = client.find_replica(&args.group).await
     {
-        if let Some(node) = replica.routed_to() {
+        // `routed_to` is set if the endpoint forwards the calls to another node.
+        if let Some(node) = replica_client.routed_to() {
             print_note(&format!(
                 "note: the endpoint has no replica of group {}, so node {node} is used",
                 args.group
             ));
         }
-        return Ok((replica, group_id));
+        return Ok((replica_client, group_id));
     }
     let group_id = client.group_id(&args.group).await?;
     Ok((client, group_id))

@@ -61,14 +61,14 @@ pub(in crate::cli) async fn add(args: AddArgs) -> Result<(), Failure> {
         Client::connect_to_replica(&args.connection.options(), &args.group).await?;
     let (raft_address, role) = (args.raft_address.as_deref(), args.role.into());
     let options = args.connection.options();
-    let new = groups::add(&client, group_id, &args.new, raft_address, role, &options).await?;
-    let text = format!("node {} is in group {}", new.node_id, args.group);
+    let member = groups::add(&client, group_id, &args.new, raft_address, role, &options).await?;
+    let text = format!("node {} is in group {}", member.node_id, args.group);
     print_response("add", args.connection.json, &JoinResponse {}, &text)
 }
 
 pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
     let client = args.node.connect("join").await?;
-    // If the cluster has a metadata group, register the joining node and the other members in it.
+    // If the cluster has a metadata group (its directory), `adopt_for_join` registers the joining node and the other members there.
     adopt_for_join(&client, &args.members, &args.node.connection.options()).await?;
     let request = client.request(JoinRequest {
         group: Some(GroupConfig {
@@ -83,13 +83,13 @@ pub(in crate::cli) async fn join(args: JoinArgs) -> Result<(), Failure> {
 
 pub(in crate::cli) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let client = args.node.connect("leave").await?;
-    // This also resolves the name of a group that the node has already left, so that the command can be repeated.
+    // `group_id_or_left` also resolves the name of a group that the node has already left, so that the command can be repeated.
     let group_id = client.group_id_or_left(&args.group).await?;
     if !args.delete_group {
         groups::check_not_last(&client, group_id).await?;
     }
+    // `None` selects the node that the client is connected to.
     consent::ask(
-        // `None` selects the node that the client is connected to.
         "leave",
         &consent::removal_risks(&client, group_id, None).await,
     )?;

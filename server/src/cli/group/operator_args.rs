@@ -1,4 +1,6 @@
 //! The arguments of the `group` subcommands for leadership transfer, snapshots, membership, quorum recovery, export and import.
+//!
+//! The doc comments on the flags are the text of `--help`. The API calls a voter a `member`, and a learner an `observer`.
 
 use std::path::PathBuf;
 

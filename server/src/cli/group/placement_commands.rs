@@ -77,6 +77,7 @@ pub(crate) struct PinArgs {
     connection: ConnectionArgs,
 }
 
+/// Asks the planner to move a group's voters to the nodes in `--to`. Waits until the move is complete, unless `--no-wait` is given.
 pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
     let destination: BTreeSet<u32> = args.to.iter().copied().collect();
     if destination.len() < args.to.len() {
@@ -119,6 +120,7 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
         ..ListGroupsRequest::default()
     };
     let mut groups = directory.list(request).await?.groups;
+    // `--all` selects only the pinned groups. A named group is updated even if it is not pinned, which cancels a `group move`.
     groups.retain(|group| group.is_pinned || !args.all);
     let requests = groups.iter().map(|group| UpdateGroupRequest {
         group: group.group_id.to_string(),
@@ -134,7 +136,8 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
                 combined.groups.extend(changed.groups);
                 warnings.extend(changed.warnings);
             }
-            // A failure of the node itself would also affect the remaining groups.
+            // A failure of the connected node ends the command, because it would also affect the remaining groups. The failure of
+            // the only selected group is returned directly as well.
             Err(failure) if failure.is_node_specific() || groups.len() == 1 => {
                 return Err(failure.into());
             }

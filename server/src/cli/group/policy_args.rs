@@ -1,4 +1,6 @@
 //! The flags for the settings of a group, which `group create` and `group set` share.
+//!
+//! The API calls these settings the group's *policy*. The *directory*, which is the cluster's metadata group, stores them.
 
 use bytesize::ByteSize;
 use clap::Args;
@@ -12,7 +14,7 @@ use crate::cli::parsers::parse_voters;
 use crate::cli::record_text::parse_millis;
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
-/// The value of a setting: either specific to one group, or the word `default`.
+/// The value of a setting: either specific to one group, or the word `default`, which selects the nodes' own setting.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice<T> {
     Specific(T),
@@ -69,6 +71,7 @@ pub(crate) struct PolicyArgs {
 }
 
 impl PolicyArgs {
+    /// Whether none of these flags is given.
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -81,8 +84,9 @@ impl PolicyArgs {
         }
     }
 
-    /// Connects to the cluster's directory. Without a directory, it fails if any of these flags is given, and otherwise returns
-    /// `None`. `what` names the command in error messages.
+    /// Connects to the cluster's directory. `what` names the command in error messages.
+    ///
+    /// In a cluster without a directory, the result is an error if any of these flags is given, and otherwise `None`.
     pub(super) async fn directory(
         &self,
         what: &'static str,
@@ -95,7 +99,8 @@ impl PolicyArgs {
         Ok(Some(Directory::connect(what, &options).await?))
     }
 
-    /// Builds the update request from the flags. Port 0 removes the group's port.
+    /// Builds the update request from the flags. `port` is the group's dedicated client port: `None` leaves it unchanged, and 0
+    /// removes it.
     pub(super) fn update(&self, group: &GroupRef, port: Option<u16>) -> UpdateGroupRequest {
         let mut unset = Vec::new();
         let port = port.map(|port| {
@@ -126,7 +131,7 @@ impl PolicyArgs {
     }
 }
 
-/// Returns the group-specific value, if one was given. For `default`, adds the setting to `unset` instead.
+/// Returns the group-specific value, if one was given. For `default`, adds the setting to `unset`, the list of settings to reset.
 fn specific_value<T>(
     choice: Option<Choice<T>>,
     setting: Setting,

@@ -20,8 +20,10 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     };
     let response = recovery.execute(confirm).await?;
     // `plan.best` is the index of the survivor with the most complete log, which becomes the leader. Each survivor is a pair of a
-    // node id and a status. "Enrolled" means registered in the cluster's metadata. Such a node saves a removed replica in
-    // `outcasts`.
+    // node id and a status.
+    //
+    // In the message, an "enrolled" node is one that is registered in the cluster's metadata group. If the recovery removes a replica
+    // from such a node, the node first exports the replica's data to a file in its folder `outcasts`.
     let text = format!(
         "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
          were lost before any of them is started again: {}\nRecover their other groups first\n\
@@ -36,7 +38,7 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
 }
 
 fn plan_text(plan: &Plan) -> String {
-    let replica = |(node, replica): &(u32, GroupStatus)| {
+    let survivor_line = |(node, replica): &(u32, GroupStatus)| {
         format!(
             "  node {node}, {}: log up to entry {} of term {}, committed up to {}\n",
             role_text(replica),
@@ -45,7 +47,7 @@ fn plan_text(plan: &Plan) -> String {
             replica.commit_index
         )
     };
-    let survivors: String = plan.survivors.iter().map(replica).collect();
+    let survivors: String = plan.survivors.iter().map(survivor_line).collect();
     let (node, new_leader_replica) = &plan.survivors[plan.best];
     format!(
         "Plan for group {}, nothing is changed yet.\n{survivors}\

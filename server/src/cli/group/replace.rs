@@ -1,6 +1,6 @@
 //! Runs `group import --replace`, which replaces an existing group with a new one that has the state of a snapshot.
 //!
-//! The new group takes over the name, credentials and settings of the old one, so its user (the tenant) changes nothing. The
+//! The new group takes over the name, credentials and settings of the old one, so its clients (the tenant) need no change. The
 //! directory (the cluster's metadata group) records this takeover.
 
 use clap::Args;
@@ -51,7 +51,7 @@ pub(super) async fn replace(
         target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
-    // The last argument is an additional lower bound for the new group's revision. 0 means that there is none.
+    // The last argument is a further lower bound for the old group's highest revision, such as one from a backup. 0 means none.
     let options = takeover.options(&directory, bump_revision, 0).await?;
     let importer = Importer::at(directory.client().clone()).await?;
     let upload_snapshot = |id| upload(&importer, id, options, &args, &source);

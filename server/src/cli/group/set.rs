@@ -1,4 +1,6 @@
 //! Runs `group set` and `group rename`, through the directory (the cluster's metadata group) if the cluster has one.
+//!
+//! A group's *policy* is its settings, such as its quota and its rate limit. Its *port* is a client port that serves only this group.
 
 use clap::Args;
 use multiraft_proto::admin::{NameGroupResponse, SetGroupPortResponse};
@@ -117,7 +119,7 @@ pub(super) async fn await_port(
     )
 }
 
-/// Formats the message about a group's port. Fails if no node serves the port, although the group keeps the setting.
+/// Formats the message about a group's port. Fails if no node serves the port. The group keeps the setting even then.
 fn port_message(group: &GroupRef, port: u16, addresses: &[String]) -> Result<String, Failure> {
     if port == 0 {
         return Ok(format!("group {group} has no port of its own"));

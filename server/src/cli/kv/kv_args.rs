@@ -1,4 +1,6 @@
-//! The arguments of `multiraft kv`.
+//! The arguments of the `multiraft kv` subcommands, which read, write and watch the keys of a group.
+//!
+//! The doc comments on the flags are the text of `--help`.
 
 use std::ffi::OsString;
 
@@ -38,6 +40,7 @@ pub struct KeyArgs {
 /// `--group "$NAME"` with an unset variable.
 const NO_GROUP: &str = "\0";
 
+/// Parses `--group`. An absent flag gives the empty name, which leaves the choice of the group to the node.
 fn parse_optional_group(text: &str) -> Result<GroupRef, String> {
     match text {
         NO_GROUP => Ok(GroupRef::Name(String::new())),

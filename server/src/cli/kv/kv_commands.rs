@@ -1,4 +1,6 @@
-//! Runs `kv put`, `get`, `del`, `watch` and `compact`.
+//! Runs `kv put`, `get`, `del`, `watch` and `compact`, which call etcd's API on one group.
+//!
+//! `args.keys` holds the flags that all these subcommands share: the group, the user and the connection.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Read};
@@ -21,7 +23,8 @@ use crate::cli::{
 };
 use crate::key_client::{KeyClient, revision_request};
 
-/// Upper bound for a value from standard input. It is above every node's limit, so that a long value gets the node's own error.
+/// Upper bound for a value from standard input. The bound is above every node's request limit, so that a value that is too long
+/// normally gets the node's own error.
 const MAX_INPUT_BYTES: u64 = 64 << 20;
 /// In etcd's API, this range end means "no upper bound". As both key and range end, it selects all keys.
 pub(super) const NO_UPPER_BOUND: &[u8] = b"\0";
@@ -82,13 +85,13 @@ pub(in crate::cli) async fn put(args: PutArgs) -> Result<(), Failure> {
         Some(value) => bytes_of(value),
         None => read_value()?,
     };
-    let mut keys = connect(&args.keys).await?;
+    let mut client = connect(&args.keys).await?;
     let request = PutRequest {
         key,
         value,
         ..PutRequest::default()
     };
-    let response = keys.write("put", request, KvClient::put).await?;
+    let response = client.write("put", request, KvClient::put).await?;
     let revision = response.header.map_or(0, |header| header.revision);
     let text = format!("OK, revision {revision}");
     print_response("put", args.keys.connection.json, &response, &text)
@@ -103,6 +106,7 @@ pub(super) async fn get(args: GetArgs) -> Result<(), Failure> {
     } else if let Some(kv) = response.kvs.first() {
         print_value(&kv.value)?;
     }
+    // A single key that does not exist is a failure, unless the whole output is the count 0.
     let prints_only_count = args.count_only && !args.keys.connection.json;
     if is_single_key && response.count == 0 && !prints_only_count {
         return Err(Failure::NoSuchKey {
@@ -150,18 +154,18 @@ pub(in crate::cli) async fn read(
 
 pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
     let (key, range_end) = key_range(bytes_of(args.key), args.end.map(bytes_of), args.prefix);
-    let mut keys = connect(&args.keys).await?;
+    let mut client = connect(&args.keys).await?;
     let request = DeleteRangeRequest {
         key,
         range_end,
         prev_kv: false,
     };
-    let response = keys.write("del", request, KvClient::delete_range).await?;
+    let response = client.write("del", request, KvClient::delete_range).await?;
     let text = format!("deleted {}", response.deleted);
     print_response("del", args.keys.connection.json, &response, &text)
 }
 
-/// Returns the key and the range end for `get` and `watch`. Without a key, the range begins at the first key.
+/// Returns the key and the range end for `get` and `watch`. Without a key, the range starts at the lowest key in the group.
 fn optional_key_range(
     key: Option<OsString>,
     end: Option<OsString>,
@@ -202,7 +206,7 @@ fn print_lines(lines: impl Iterator<Item = String>) -> Result<(), Failure> {
 /// Prints changes until the node ends the stream. Fails if the watch is cancelled, as when its start revision is compacted.
 pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let (key, range_end) = optional_key_range(args.key, args.end, args.prefix);
-    let mut keys = connect(&args.keys).await?;
+    let mut key_client = connect(&args.keys).await?;
     let create = WatchCreateRequest {
         key,
         range_end,
@@ -212,10 +216,10 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    // The request stream stays open, because the node ends a watch when the client closes that stream.
+    // `pending` keeps the request stream open, because the node ends a watch when the client closes that stream.
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
-    keys.find_serving_endpoint("watch").await?;
-    let (client, mut request) = (&keys.client, keys.request(requests));
+    key_client.find_serving_endpoint("watch").await?;
+    let (client, mut request) = (&key_client.client, key_client.request(requests));
     request.metadata_mut().remove("grpc-timeout"); // a watch has no deadline
     let mut watch = client.watch();
     // `answer` applies the client's timeout to the start of the call only.
@@ -257,22 +261,23 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
 
 /// Discards the history before a revision. The default is the current revision, which leaves only the current values.
 pub(super) async fn compact(args: KeyCompactArgs) -> Result<(), Failure> {
-    let mut keys = connect(&args.keys).await?;
+    let mut client = connect(&args.keys).await?;
     let revision = if let Some(revision) = args.revision {
         revision
     } else {
-        let response = keys.read("compact", revision_request()).await?;
+        let response = client.read("compact", revision_request()).await?;
         response.header.map_or(0, |header| header.revision)
     };
     let request = CompactionRequest {
         revision,
         physical: false,
     };
-    let response = keys.write("compact", request, KvClient::compact).await?;
+    let response = client.write("compact", request, KvClient::compact).await?;
     let text = format!("the history begins with revision {revision}");
     print_response("compact", args.keys.connection.json, &response, &text)
 }
 
+/// Connects to the group that the shared flags select.
 pub(super) async fn connect(keys: &KeyArgs) -> Result<KeyClient<'_>, Failure> {
     Ok(KeyClient::connect(&keys.group, keys.user.as_ref(), &keys.connection.options()).await?)
 }

@@ -1,4 +1,6 @@
-//! Parses quoted strings as etcdctl does. Only double quotes allow escape sequences, which are those of Go.
+//! Parses the quoted strings in the arguments of `kv txn`, as etcdctl does.
+//!
+//! Only double quotes allow escape sequences, which are those of Go.
 
 /// Parses the quoted string at the start of the text. Returns its bytes, and the text after its closing quote.
 ///

@@ -9,13 +9,13 @@ use crate::cli::output::print_data;
 use crate::cli::{Failure, TxnArgs};
 
 pub(super) async fn txn(args: TxnArgs) -> Result<(), Failure> {
-    let mut keys = connect(&args.keys).await?;
+    let mut client = connect(&args.keys).await?;
     let request = TxnRequest {
         compare: args.compares,
         success: args.success,
         failure: args.failure,
     };
-    let response = keys.write("txn", request, KvClient::txn).await?;
+    let response = client.write("txn", request, KvClient::txn).await?;
     let branch = if response.succeeded { "then" } else { "else" };
     let revision = response.header.map_or(0, |header| header.revision);
     let mut text = vec![format!("{branch}, revision {revision}")];

@@ -10,15 +10,16 @@ use crate::cli::{ConnectionArgs, Failure};
 
 pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
     let view = most_complete_view(connection.options()).await?;
-    // An outage takes precedence over a closed pipe, whose exit code is 0.
+    // An output error is returned only if there is no outage. Otherwise a closed pipe, whose exit code is 0, would hide the outage.
     let printed = print_once(&view, connection);
     let what = "cluster status";
     describe_outage(&view).map_or(printed, |message| Err(Failure::Refused { what, message }))
 }
 
-/// Returns the view of the first endpoint that reaches a majority of the nodes, or else of the one that reaches the most.
+/// Returns the view (the data for one screen) from the first endpoint that reaches a majority of the nodes. If no endpoint does, the
+/// view comes from the endpoint that reaches the most nodes.
 ///
-/// A partitioned node would report an outage of groups that the other endpoints still serve.
+/// The first endpoint alone is not enough: a partitioned node would report an outage of groups that the other endpoints still serve.
 async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
     // `silence` is the reason why a node does not respond. It is empty if the node responds.
     let responding_nodes = |view: &View| {

@@ -1,7 +1,7 @@
 //! Formats the lines of `top` that come from the directory (the cluster's metadata group): zones, moves and blocked groups.
 //!
 //! The directory's planner moves replicas between nodes. The survey is the directory's report of the cluster's state. `Wish` is the
-//! API's name for a node's mode: active, maintenance, leaving or retired.
+//! API's name for a node's mode: active, maintenance, leaving or retired (permanently removed).
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ fn leader_line(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return paint(Health::NoLeader, "DIRECTORY without a leader");
     }
-    // A cell is a set of nodes that share groups. It is guarded if so many of its nodes have failed that the planner has stopped.
+    // A cell is a set of nodes that share groups. A cell is guarded if so many of its nodes have failed that the planner has stopped.
     let planner = if !survey.guarded_cells.is_empty() {
         paint(Health::NoLeader, "stopped by a mass failure")
     } else if survey.cluster.is_some_and(|cluster| cluster.is_paused) {
@@ -59,7 +59,7 @@ fn leader_line(survey: &SurveyResponse) -> String {
     format!("DIRECTORY led by node {}, planner {planner}", survey.leader)
 }
 
-/// Returns the lines for the first few replica moves and blocked groups.
+/// Returns the lines for the first few replica moves, and for the first few blocked groups, which need a move but get none.
 pub(super) fn moves(survey: &SurveyResponse) -> Vec<String> {
     let row = |id, name, replica_move, state: String| {
         format!(

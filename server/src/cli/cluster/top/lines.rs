@@ -2,7 +2,7 @@
 
 use crate::cli::wrap::fill_lines;
 
-/// Wraps the text between words. A suggested command is wrapped like any other text, because the screen would cut it off.
+/// Wraps the text between words. Even a suggested shell command is wrapped, because the screen would otherwise cut off its end.
 pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
     fill_lines(text.split_terminator(' '), width)
 }

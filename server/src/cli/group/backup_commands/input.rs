@@ -40,7 +40,7 @@ fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// Sends the decompressed content, until the input ends or the node has responded.
+/// Sends the decompressed content into `parts`, the channel of the upload stream, until the input ends or the node has responded.
 pub(super) async fn send(path: &Path, parts: Parts) -> Result<(), Failure> {
     let (outcome_sender, outcome) = oneshot::channel();
     let owned_path = path.to_owned();

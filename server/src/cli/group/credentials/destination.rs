@@ -1,6 +1,7 @@
-//! Writes a group's client credentials to files or to standard output.
+//! Writes the client credentials that `group credentials` has issued, to files or to standard output.
 //!
 //! The output takes two steps. Staging does all work that is likely to fail. Publishing then only renames files or prints.
+//! The command changes the cluster between the two steps.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -55,7 +56,7 @@ impl Staged {
         }
     }
 
-    /// Stages the credentials as temporary files below `dir`, which only their owner can read.
+    /// Stages the credentials as temporary files below `dir`. Only their owner can read the files.
     pub fn files(rendered: Rendered, dir: &Path, existing: Existing) -> Result<Self, Failure> {
         let secrets =
             (!rendered.secrets.is_empty()).then(|| (SECRETS_FILE, yaml(&rendered.secrets)));
@@ -74,7 +75,7 @@ impl Staged {
                 existing_path.display()
             )));
         }
-        // The colon ends the line that the caller has begun with the credentials' name.
+        // The caller prints a heading with the group and the generation, directly followed by `usage`. The colon ends that heading.
         let (mut files, mut lines) = (Vec::new(), vec![":".to_owned()]);
         for (path, text) in contents {
             let parent = path.parent().unwrap_or(dir);
@@ -93,7 +94,7 @@ impl Staged {
         })
     }
 
-    /// Returns the text that follows the credentials' name in the output: where they are, and how to use them.
+    /// Returns the text that follows the heading in the output. The text says where the credentials are, and how to use them.
     pub fn usage(&self) -> &str {
         &self.usage
     }
@@ -124,7 +125,7 @@ impl Staged {
     }
 }
 
-/// Returns only the certificates of a PEM file. A private key in the same file must not reach the tenant.
+/// Returns only the certificates of a PEM file. A private key in the same file must not reach the group's clients.
 pub(super) fn read_certificates(file: &Path) -> Result<String, Failure> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     const END: &str = "-----END CERTIFICATE-----";

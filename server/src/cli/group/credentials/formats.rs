@@ -1,6 +1,7 @@
 //! Renders client credentials as the files, Kubernetes Secrets and settings that kubeadm, Cluster API and similar tools expect.
 //!
-//! A tenant is the user of one group, which here is usually a Kubernetes cluster.
+//! `group credentials` calls this module. A tenant is the set of clients of one group, here usually a Kubernetes control plane.
+//! vCluster, HyperShift and Kamaji are programs that host such control planes.
 
 use std::path::Path;
 
@@ -69,6 +70,7 @@ pub(super) struct Rendered {
 }
 
 impl Format {
+    /// Whether the format consists of Kubernetes Secrets instead of PEM files.
     pub fn has_secrets(self) -> bool {
         !matches!(self, Self::Files | Self::Kubeadm)
     }
@@ -78,6 +80,7 @@ impl Format {
         matches!(self, Self::Vcluster | Self::Hypershift)
     }
 
+    /// Renders the credentials. `out` is the output directory, which only appears in the instructions for the user.
     pub fn render(self, bundle: &Bundle, out: &Path) -> Rendered {
         match self {
             Self::Files => files(bundle, out),
@@ -141,7 +144,7 @@ fn kubeadm(bundle: &Bundle) -> Rendered {
     }
 }
 
-/// Renders the Secrets for Cluster API, which finds them by name and label. It does not need the CA's key.
+/// Renders the Secrets for Cluster API, which finds them by name and label. Cluster API does not need the CA's key.
 fn cluster_api(bundle: &Bundle) -> Rendered {
     // The first Secret holds the CA, and the second the client's key pair. Both name their certificate `tls.crt`.
     let entries = bundle.with_names(["tls.crt", "tls.crt", "tls.key"]);
@@ -210,7 +213,7 @@ fn hypershift(bundle: &Bundle) -> Rendered {
 
 /// Renders the Secret and the `DataStore` for Kamaji.
 ///
-/// Kamaji signs with the first certificate in `ca.crt`, and verifies the nodes with all of them.
+/// Kamaji signs its client certificates with the first CA in `ca.crt`, and verifies the nodes with all CAs in that file.
 fn kamaji(bundle: &Bundle) -> Rendered {
     let authority = bundle
         .authority
