@@ -27,12 +27,12 @@ pub mod api {
     }
 }
 
-/// The backend of a running node.
+/// The backend through which the gRPC services reach the groups of a running node.
 pub mod backend {
     pub use multiraft_server_service::groups::local::HostBackend;
 }
 
-/// The health ("condition") of a node. `tell` publishes it in the gRPC health service.
+/// The health ("condition") of a node. `tell` sets the status in the gRPC health service, and `watch` keeps it up to date.
 pub mod condition {
     pub use multiraft_server_service::groups::condition::{condition, tell, watch};
 }
@@ -77,7 +77,7 @@ pub mod config {
     }
 }
 
-/// Conversions between messages and the engine's types. `patience` returns the timeout for the waits within a call.
+/// Conversions between messages and the engine's types. `patience` returns how long the handler of a call may wait.
 pub mod convert {
     pub use multiraft_server_service::groups::convert::{
         bootstrap_status, group, group_id, group_status, import_status, join_status, leave_status,
@@ -168,7 +168,7 @@ pub mod etcd {
         pub use multiraft_server_service::groups::status::{failed, refused};
     }
 
-    /// The memory budget for responses ("answers").
+    /// The memory budget for responses ("answers"). `counted` attaches a response's memory reservation to that response.
     pub mod answers {
         pub use multiraft_server_service::admission::responses::{
             PartialResponse as Growing, ResponseBudget as Answers, ResponseReservation as Held,
@@ -218,7 +218,7 @@ pub mod metrics_http {
 pub mod node {
     pub use multiraft_server_service::node::{Node, NodeError};
 
-    /// A node that replaces an etcd member.
+    /// A node that replaces an etcd member. `Entry` says how the node creates or joins its group.
     pub mod member {
         pub use multiraft_server_service::node::member::{Entry, ask_for_members};
     }
@@ -229,7 +229,8 @@ pub mod requests {
     pub use multiraft_server_service::telemetry::calls::{Call, CallMetrics as Requests};
 }
 
-/// The rate limits of groups.
+/// The rate limits of groups. A `Tenant` holds the admission state of one group, and a `Lane` is a class of work with its own token
+/// bucket.
 pub mod tenants {
     pub use multiraft_server_service::admission::{
         Cost, Lane, PendingCost as Unpaid, Permit as Ticket, RateLimit as Bucket, Tenant, Tenants,
@@ -237,7 +238,7 @@ pub mod tenants {
     };
 }
 
-/// TLS of the API port and of its clients.
+/// TLS of the API port and of its clients. `Uncertified` says how a client without a certificate is treated.
 pub mod tls {
     pub use multiraft_server_client::tls::client_tls;
     pub use multiraft_server_service::access::tls::{Certificates, Uncertified};

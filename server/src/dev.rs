@@ -36,15 +36,15 @@ use crate::cli::{
 };
 use crate::stop::StopSignals;
 
-/// Upper bound for the groups in the table that is printed at the start.
+/// Upper bound for the number of groups in the table that is printed at the start.
 const MAX_LISTED_GROUPS: u32 = 16;
 /// Upper bound for the wait until all groups have a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Group 1 has a dedicated port on each node. On node i, its number is the base port + this offset + i.
+/// Group 1 has a dedicated port on each node. On node i, that port is the base port + this offset + i.
 const GROUP_PORT_OFFSET: u16 = 50;
 /// The zones, which are assigned to the nodes round-robin.
 const ZONES: [&str; 3] = ["a", "b", "c"];
-/// Upper bound for the groups that one call bootstraps.
+/// Upper bound for the number of groups that one call bootstraps.
 const MAX_GROUPS_PER_CALL: usize = 5_000;
 
 /// Runs a cluster until Ctrl-C.
@@ -60,6 +60,7 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         }
         backup::clear(&args.data_dir)?;
     }
+    // The number of nodes that an earlier run has left on disk. It is 0 for a new cluster.
     let stored = stored_nodes(&args.data_dir)?.len();
     if stored != 0 && stored != usize::from(args.nodes) {
         return unusable_data_error(
@@ -196,6 +197,7 @@ fn stored_nodes(data_dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     Ok(nodes)
 }
 
+/// Returns the settings of the node with this id. Its ports are counted from `--base-port`.
 fn config(args: &DevArgs, id: u16) -> Result<Config, Failure> {
     let message = format!("node {id}: the base port {} is too high", args.base_port);
     let port = |offset: u16| {
@@ -284,7 +286,7 @@ async fn create_metadata_group(nodes: &[Node]) -> Result<(), Failure> {
 
 /// Returns the dedicated port of group 1 on node 1, which the summary suggests for `etcdctl`.
 ///
-/// If the group has no port, it gets one, provided that the ports of all nodes fit below the Raft ports.
+/// A group without a port gets one, unless there are so many nodes that its ports could collide with their API or Raft ports.
 async fn first_group_port(
     args: &DevArgs,
     nodes: &[StatusResponse],
@@ -347,8 +349,9 @@ fn check_ports_unchanged(
 
 /// Returns the groups that each node has to bootstrap.
 ///
-/// These include groups that only some nodes have, because an earlier run may have been interrupted. A group whose members
-/// differ from the desired ones was changed by a user, and is skipped.
+/// The result has one list for each item of `nodes`, with ids from 1 to `groups`. It includes groups that other nodes already have,
+/// because an earlier run may have been interrupted. A group whose members differ from the desired ones was changed by a user, and
+/// is skipped.
 fn missing_groups(
     groups: u32,
     nodes: &[StatusResponse],
@@ -381,6 +384,8 @@ fn admin(channel: &Channel) -> AdminClient<Channel> {
 }
 
 /// Returns the number of groups in which every replica knows a leader, and the number of groups that exist on any node.
+///
+/// Only the ids from 1 to `groups` are counted.
 fn count_with_leader(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
     let mut has_leader = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
@@ -483,7 +488,8 @@ fn program() -> PathBuf {
         .unwrap_or(path)
 }
 
-/// Forwards a node's events from `summary_time` on. A watch starts with the current state, which the tables have already shown.
+/// Forwards a node's events from `summary_time` on. Older events are dropped: a watch starts with events that describe the
+/// current state, which the summary's tables have already shown.
 async fn watch(
     node: NodeId,
     channel: Channel,

@@ -1,10 +1,11 @@
-//! The connection of a `kv` command: group selection, authentication and failover.
+//! Connects the `multiraft kv` commands to a group: selects the group, authenticates, and fails over between endpoints.
 //!
 //! A node can select the group from the host name that the client has dialled: `orders.localhost` selects the group `orders`. A
 //! failover to another endpoint must therefore not send a write to a different group.
 //!
 //! Invariants:
-//! - Without `--group`, the request names no group. The node then selects it by certificate, by host name or by its default.
+//! - Without `--group`, the request names no group. The node then selects the group from the client's certificate or from the
+//!   host name, or uses its default group.
 //! - A write goes to a second endpoint only if the first one has stated that it did not accept the write.
 //! - Without `--group`, a write does not fail over between a host name that may select a group and a host that cannot.
 
@@ -77,7 +78,7 @@ impl<'a> KeyClient<'a> {
         }
     }
 
-    /// Sends a write with `call`. The write takes effect at most once.
+    /// Sends a write with `call`. The write takes effect at most once. `what` names the operation in error messages.
     pub async fn write<M: Clone, T>(
         &mut self,
         what: &'static str,
@@ -88,6 +89,7 @@ impl<'a> KeyClient<'a> {
             self.find_serving_endpoint(what).await?;
             self.check_same_group()?;
             let (mut kv, request) = (self.client.kv(), self.request(message.clone()));
+            // `Client::answer` waits for the response, at most until the timeout.
             match self.client.answer(what, call(&mut kv, request)).await {
                 Err(failure) if was_not_accepted(&failure) => self.fail_over(failure).await?,
                 outcome => return outcome,
@@ -114,9 +116,9 @@ impl<'a> KeyClient<'a> {
         }
     }
 
-    /// Fails over to the first endpoint that serves a linearizable read, or else to the last endpoint.
+    /// Fails over until the current endpoint serves a linearizable read. The last endpoint is used without that test.
     ///
-    /// A write that times out cannot be retried safely, so a read first detects the nodes that hang or lack a quorum.
+    /// A write that times out cannot be retried safely, so this read comes first, to skip nodes that hang or lack a quorum.
     pub async fn find_serving_endpoint(&mut self, what: &'static str) -> Result<(), Error> {
         while self.failover.has_more() {
             match self
@@ -176,7 +178,7 @@ pub(crate) fn revision_request() -> RangeRequest {
     }
 }
 
-/// Whether a response guarantees that the write is in no log.
+/// Whether the failure guarantees that the write was not appended to any Raft log, so that a retry cannot apply it twice.
 fn was_not_accepted(failure: &Error) -> bool {
     let Error::Status { status, .. } = failure else {
         return false;
@@ -191,7 +193,8 @@ fn was_not_accepted(failure: &Error) -> bool {
 
 /// Fails if the endpoints are known to select different groups.
 fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
-    // Each item is an endpoint and its group, or `None` for the default group. Host names in other domains are skipped.
+    // Each item is an endpoint and its group, or `None` for the default group. Host names outside the default group domain
+    // are skipped, because the client cannot know which group they select.
     let mut endpoint_groups = endpoints.iter().filter_map(|endpoint| {
         if !may_name_group(endpoint) {
             return Some((endpoint, None));
@@ -212,7 +215,7 @@ fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
     }
 }
 
-/// Whether an endpoint's host name can select a group, as `orders.localhost` does. That needs a dot, and excludes IP addresses.
+/// Whether an endpoint's host name can select a group, as `orders.localhost` does. Such a name has a dot, and is not an IP address.
 pub(crate) fn may_name_group(endpoint: &str) -> bool {
     host(endpoint).is_some_and(|host| {
         host.contains('.') && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err()

@@ -25,7 +25,7 @@ const WHAT: &str = "log repair";
 struct Outcome {
     #[serde(flatten)]
     plan: RepairPlan,
-    /// The directory with the copies of the damaged segments. `None` if nothing was changed.
+    /// The directory with the copies of the damaged segments (the files of the log). `None` if nothing was changed.
     copies: Option<PathBuf>,
     /// The quarantined groups whose member list was lost too. The node cannot contact their members, so an operator must add the
     /// node to these groups again. The field's name is part of the JSON output.
@@ -53,6 +53,7 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
     }
 }
 
+/// Repairs the log in `dir`, and quarantines this node's replicas of `groups`.
 fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     let copies = new_copies_dir(dir)?;
     let strangers = RefCell::new(Vec::new());
@@ -119,6 +120,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
         }
         return lines.join("\n");
     }
+    // The damage may have destroyed all records of some group, which then appears in neither list.
     if plan.may_hide_groups {
         lines.push(
             "what is damaged may have been all that this log had of some group: if `multiraft group status` of \

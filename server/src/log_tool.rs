@@ -1,7 +1,8 @@
 //! Runs `log inspect`, `log verify` and `log dump`, which read the Raft log of a stopped node.
 //!
 //! All groups share the log, which consists of segment files. A batch is one durable write, and a block holds the entries of one
-//! group in a batch. A group pins a segment if its live entries keep that segment from being deleted.
+//! group in a batch. Entries are live while their group still needs them. A group pins a segment if its live entries keep that
+//! segment from being deleted.
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -140,6 +141,7 @@ fn verify_report_text(report: &VerifyReport) -> String {
     for problem in &report.given_up {
         lines.push(format!("given up by a repair: {}", problem_text(problem)));
     }
+    // A torn tail is an incomplete last write, as a crash leaves it. It does not count as damage.
     if let Some(torn) = &report.torn_tail {
         lines.push(format!(
             "torn tail, which the next start cuts off: {}",
@@ -152,6 +154,7 @@ fn verify_report_text(report: &VerifyReport) -> String {
     lines.join("\n")
 }
 
+/// Renders the output of `log inspect`: a table of the segments, and a table of the groups.
 fn tables(report: &Report) -> String {
     let mut segments = Table::new();
     segments.load_style(UTF8_HORIZONTAL_ONLY);

@@ -32,7 +32,10 @@ pub fn run() -> ExitCode {
     code
 }
 
-/// Prints the failure, and returns its exit code. If a log queue exists, the message is printed after the queued log lines.
+/// Prints the failure, and returns its exit code.
+///
+/// A `LogQueue` holds the diagnostic log lines until a background thread writes them. If the process has such a queue, the message
+/// is printed after the queued lines.
 fn report(failure: Failure) -> ExitCode {
     let code = ExitCode::from(failure.exit_code());
     match LogQueue::of_process() {
@@ -82,9 +85,10 @@ pub(crate) fn flush_log() {
     }
 }
 
+/// Starts the async runtime, and runs the subcommand on it.
 fn execute(matches: &ArgMatches) -> Result<(), Failure> {
-    // An idle worker yields the processor before it sleeps. Threads that wait for a processor can then hand it work without the
-    // cost of a wake-up.
+    // An idle worker thread yields the processor before it sleeps. Other runnable threads then run first, and may give the worker
+    // new work while it is still awake, which saves the cost of a wake-up.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .on_thread_park(std::thread::yield_now)
         .thread_keep_alive(IDLE_THREAD_KEEP_ALIVE)

@@ -24,7 +24,8 @@ pub async fn run(flags: &Given) -> Result<(), Failure> {
     let logging = start_logging(&settings.logging, LevelFilter::INFO)?;
     raise_file_limit();
     let is_new_node = matches!(stored_identity(&settings.config.log_dir()), Ok(None));
-    // A new node with `--wait-for-cluster` may wait for ever, so a signal may cancel its start. It has no group to hand over yet.
+    // A new node with `--wait-for-cluster` may wait for ever for its node id, so a signal is allowed to cancel its start. Such a
+    // node needs no graceful shutdown, because it has no groups yet.
     let is_waiting = settings.tuning.waits_for_cluster && is_new_node;
     let started = tokio::select! {
         started = Node::start_tuned(&settings.config, settings.tuning.clone()) => started,
@@ -50,13 +51,15 @@ pub async fn run(flags: &Given) -> Result<(), Failure> {
     let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
-        // After a disk error, the process restarts itself once the disk works again. `probes` counts the required disk checks.
+        // After a disk error, the process restarts itself once the disk works again. `probes` is the number of consecutive
+        // disk checks that had to succeed.
         probes = restart::wait_for_failure_and_repair(&node, &log_dir) => return Err(restart::run(probes).into()),
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
     stop(node).await
 }
 
+/// Raises the process's limit of open files. A failure is only logged.
 pub(crate) fn raise_file_limit() {
     match raise_open_files() {
         Ok(files) => tracing::debug!(files, "files that may be open"),
@@ -64,6 +67,7 @@ pub(crate) fn raise_file_limit() {
     }
 }
 
+/// Tells systemd that the node is stopping, and shuts the node down gracefully.
 pub(crate) async fn stop(node: Node) -> Result<(), Failure> {
     tracing::info!("stopping");
     notify(NotifyState::Stopping);
@@ -112,6 +116,7 @@ pub(crate) async fn feed_watchdog(node: &Node) {
     }
 }
 
+/// Reports a state to systemd. A failure is only logged.
 pub(crate) fn notify(state: NotifyState) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "systemd was not notified");

@@ -1,7 +1,9 @@
 //! Finds the cause of a failed call from the message text of its gRPC status.
 //!
-//! A typed error does not cross the wire, and released nodes send no code or metadata that distinguishes these causes. This is
-//! the only module of the program that matches on a node's messages. The client library's `EtcdError` decodes etcd's errors.
+//! The command line uses the cause to choose its advice, and to fail over to another endpoint. It has to match on the text, because
+//! a node's Rust error type is not transmitted, and released nodes send no code or metadata that distinguishes these causes.
+//!
+//! This is the only module of the program that matches on a node's messages. The client library's `EtcdError` decodes etcd's errors.
 
 use multiraft_server_client::GroupRef;
 use tonic::{Code, Status};

@@ -1,4 +1,4 @@
-//! Listens for the signals that request a graceful shutdown.
+//! Listens for the signals that request a graceful shutdown. Long-running subcommands such as `serve` and `dev` wait for them.
 
 use std::io;
 
@@ -42,10 +42,13 @@ mod tests {
     /// A signal reaches all tests in a process, so this test starts a child process that runs only this test.
     #[tokio::test]
     async fn a_signal_that_comes_while_nobody_waits_is_not_lost() {
-        const ALONE: &str = "STOP_TEST_ALONE";
-        if std::env::var_os(ALONE).is_none() {
+        const IS_CHILD: &str = "STOP_TEST_ALONE";
+        if std::env::var_os(IS_CHILD).is_none() {
             let mut child = Command::new(std::env::current_exe().expect("it has a path"));
-            let child = child.arg("stop::tests::a_signal").env(ALONE, "1").output();
+            let child = child
+                .arg("stop::tests::a_signal")
+                .env(IS_CHILD, "1")
+                .output();
             let stdout = child.expect("it starts").stdout;
             let stdout = String::from_utf8_lossy(&stdout);
             assert!(stdout.contains("ok. 1 passed"), "{stdout}");

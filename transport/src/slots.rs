@@ -1,4 +1,6 @@
 //! Limits the number of concurrent connections of one kind, in total and for each peer.
+//!
+//! The transport has separate limits for snapshot transfers, forwarded gRPC calls (`tunnel`) and single requests (`inquiry`).
 
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
@@ -7,7 +9,7 @@ use parking_lot::Mutex;
 pub struct Slots {
     total: usize,
     per_peer: usize,
-    /// The peer of each connection.
+    /// One item for each occupied slot: the peer of its connection.
     taken: Mutex<Vec<NodeId>>,
 }
 

@@ -13,7 +13,7 @@ use super::{Failure, LogFormat, LoggingArgs};
 pub struct Logging {
     /// Replaces the filter while the process runs.
     filter: reload::Handle<EnvFilter, Registry>,
-    /// The default level of the audit messages.
+    /// The default level of the audit messages, which record administrative calls and refused clients.
     audit: LevelFilter,
     queue: LogQueue,
 }

@@ -68,6 +68,7 @@ pub(super) fn parse_dns_label(text: &str) -> Result<String, String> {
     }
 }
 
+/// Parses the number of voters of a group.
 pub(super) fn parse_voters(text: &str) -> Result<u32, &'static str> {
     let voters = text.trim().parse().ok();
     voters
@@ -79,6 +80,7 @@ pub(super) fn parse_voters(text: &str) -> Result<u32, &'static str> {
 #[derive(Debug, Clone)]
 pub(crate) struct Address(pub String);
 
+/// Parses `HOST:PORT`. An IPv6 address is returned in brackets.
 pub(super) fn parse_address(text: &str) -> Result<Address, String> {
     match parse_host(text)? {
         (host, Some(port)) if host.contains(':') => Ok(Address(format!("[{host}]:{port}"))),

@@ -21,7 +21,7 @@ pub(crate) struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Returns a callback that writes the progress to standard error when it changes.
+/// Returns a callback that writes the progress to standard error when it changes. Each line starts with `subject`.
 pub(super) fn show_progress(subject: String) -> impl FnMut(&Progress) {
     let mut last_printed: Option<(String, Instant)> = None;
     move |progress| {

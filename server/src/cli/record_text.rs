@@ -1,4 +1,6 @@
 //! Formats the records that the directory (the cluster's metadata group) keeps of groups, nodes and replica moves.
+//!
+//! The subcommands that show or change those records share these functions.
 
 use std::time::{Duration, SystemTime};
 
@@ -44,7 +46,7 @@ pub(super) fn placement_text(group: &GroupRecord) -> String {
     )
 }
 
-/// Returns a text for each limit and label that is set on the group itself. The port is not included.
+/// Returns a text for each limit and label that is set in the group's own record. The group's dedicated port is not included.
 pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
     let policy = group.policy.unwrap_or_default();
     let quota = policy.quota_bytes.map(|bytes| match bytes {

@@ -8,7 +8,7 @@ use super::output::{json_line, print_line, print_message};
 use super::status_table::{group_table, node_table};
 use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
-/// Shows the nodes with these ids, or the endpoints if `ids` is empty.
+/// Shows the nodes with these ids. If `ids` is empty, shows the nodes that `--endpoint` names.
 pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failure> {
     if ids.is_empty() {
         return show(&args.connection, &[], node_table).await;
@@ -23,8 +23,8 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
     show_each(&args.connection, ids, fetch_status, node_table).await
 }
 
-/// Shows the groups' replicas on all nodes that the cluster's metadata group (the `Directory`) lists. If there is no such group, or
-/// it gives no result, shows only the replicas on the endpoints.
+/// Shows the groups' replicas on all nodes that the cluster's metadata group (the `Directory`) lists. Shows only the replicas on
+/// the endpoints if the cluster has no metadata group, or if the query through that group fails or returns no status.
 pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
     if let Some(directory) = Directory::if_any("status", &args.connection.options()).await
         && let Ok(statuses) = directory.statuses(&args.groups).await

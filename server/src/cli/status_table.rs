@@ -1,4 +1,4 @@
-//! Renders the status of nodes and groups as tables.
+//! Renders the status of nodes and groups as tables, for `node status`, `group status`, `group list` and `multiraft dev`.
 
 use std::collections::BTreeMap;
 
@@ -228,7 +228,8 @@ pub(super) fn role_text(group: &GroupStatus) -> String {
     }
 }
 
-/// Formats the live bytes and the file size of the node's log, and the group that prevents reclaiming the oldest segment.
+/// Formats the size of the log that all groups of the node share: the bytes that are still needed ("live"), and the size of its
+/// files. Also names the group that "pins" the oldest file, whose entries keep that file from being deleted.
 fn log_space(log: &LogStatus) -> String {
     let (live, file) = (HumanBytes(log.live_bytes), HumanBytes(log.file_bytes));
     let pin = match log.pinned_by {
@@ -272,6 +273,7 @@ fn behind_text(group: &GroupStatus) -> String {
     parts.join(", ")
 }
 
+/// Formats the range of indexes in the replica's log.
 fn log_text(group: &GroupStatus) -> String {
     if group.last_index < group.first_index {
         return "empty".to_owned();

@@ -82,7 +82,7 @@ impl StoreCommand {
         if !dir.is_dir() {
             return Err(refused(format!("{} is not a directory", dir.display())));
         }
-        // This entry exists only if the node is enrolled in a cluster's directory (its metadata group).
+        // The path `cluster` exists only if the node is enrolled: the cluster's metadata group (its "directory") has recorded it.
         if dir.join("cluster").exists() {
             return Err(refused(format!(
                 "{} is enrolled in a cluster's directory, and cannot go back to release 0.1.1",

@@ -8,6 +8,7 @@ const SHORT_CELL: u16 = 12;
 /// The spaces around a cell's text.
 const PADDING: u16 = 2;
 
+/// Creates an empty table with these column titles, in the style of the command line's output.
 pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED);

@@ -102,6 +102,7 @@ impl Tree {
     async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Dev(args) => {
+                // `OFF` is the default level of the audit log.
                 let _logging = start_logging(&args.logging, LevelFilter::OFF)?;
                 dev::run(*args).await
             }

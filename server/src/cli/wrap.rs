@@ -36,7 +36,7 @@ pub(crate) fn wrapped(line: &str, width: usize) -> Vec<String> {
     lines.iter().map(|line| format!("{indent}{line}")).collect()
 }
 
-/// Joins the units with spaces, into as few lines as the width allows.
+/// Joins the units (pieces of text that must not be broken) with spaces, into as few lines as the width allows.
 pub(super) fn fill_lines<'a>(
     units: impl IntoIterator<Item = &'a str>,
     width: usize,
@@ -60,6 +60,7 @@ fn units(mut rest: &str) -> Vec<&str> {
         let previous = units.iter().rfind(|unit| !unit.is_empty());
         let is_command = previous.is_none_or(|unit| unit.ends_with(':'))
             && PROGRAMS.iter().any(|program| rest.starts_with(program));
+        // A unit ends at the first space outside backticks. A command without backticks takes the rest of the line.
         let mut is_quoted = false;
         let split = rest.split_once(|c| {
             is_quoted ^= c == '`';

@@ -1,6 +1,7 @@
 //! Keeps the argument types of `multiraft certs` that are part of the released API, and converts them to the current types.
 //!
-//! The only difference is that the released types lack `--seat`, which issues one certificate for all node ids of a machine.
+//! The only difference is that the released types lack `--seat`. A seat is a machine's fixed number, under which each new disk gets
+//! a new node id. The certificate of a seat is valid for all those ids.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,6 @@
-//! Wraps [`groups::NewMember`] of the client library, with the argument and error types of the command line.
+//! Keeps the released type `NewMember`, with which a program adds a running node to a group.
+//!
+//! The type wraps [`groups::NewMember`] of the client library, with the argument and error types of the command line.
 
 use multiraft_proto::node::MemberConfig;
 use multiraft_proto::node::member_config::Role;
@@ -32,6 +34,7 @@ impl NewMember {
     /// Makes the node join a group with these members, and waits until it has its role, as [`groups::NewMember::join`] does.
     pub async fn join(&self, group_id: u32, members: Vec<MemberConfig>) -> Result<(), Failure> {
         let mut node = self.node.clone();
+        // The caller may have changed the public field `member` since `meet`.
         node.member.clone_from(&self.member);
         Ok(node.join(group_id, members).await?)
     }

@@ -1,4 +1,4 @@
-//! Creates the self-signed certificates for etcd's flags `--auto-tls` and `--peer-auto-tls`.
+//! Creates the self-signed certificates with which `multiraft etcd` implements etcd's flags `--auto-tls` and `--peer-auto-tls`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::cli::Failure;
 pub(super) struct SelfSigned {
     pub files: CertificateFiles,
     /// The path at which the certificate is generated. It is then moved to the path that etcd uses, which is in `files`.
-    /// Release 0.1.2 did not move it, so a certificate from that release may still be here.
+    /// Release 0.1.2 of multiraft did not move it, so a certificate from that release may still be here.
     source: PathBuf,
     hosts: Vec<String>,
     days: u16,
@@ -57,6 +57,7 @@ impl SelfSigned {
             return Ok(());
         }
         let source_key = self.source.with_extension("key");
+        // A complete pair at `source` is reused. Release 0.1.2 kept its certificate and key there.
         let has_legacy_files = has_content(&self.source) && has_content(&source_key);
         if !has_legacy_files {
             for leftover in [&self.source, &source_key] {
@@ -72,8 +73,8 @@ impl SelfSigned {
             if !has_legacy_files {
                 return fs::rename(from, to);
             }
-            // The files of release 0.1.2 stay in place, so that a rollback and clients with the old path find the same
-            // certificate.
+            // The files of release 0.1.2 are linked or copied, and not moved. A node that is rolled back to that release then finds
+            // the same certificate, and so do clients that use the old path.
             fs::remove_file(to).ok();
             fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
         };

@@ -1,7 +1,7 @@
-//! Determines the cluster id and node id of an etcd member that starts with a new data directory.
+//! Determines the cluster id and node id of a member that `multiraft etcd` starts with a new data directory.
 //!
-//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members number themselves
-//! in the order of their peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
+//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members get the ids 1, 2,
+//! 3, … in the order of their sorted peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// The cluster as etcd's `--initial-*` flags describe it.
 #[derive(Debug, Clone)]
 pub(super) struct InitialCluster {
-    /// This member's peer URLs in `members`.
+    /// This member's peer URLs. They are also one item of `members`.
     own: Vec<Url>,
     /// This member's advertised peer URLs, if a flag gives them. They differ from `own` after `etcdctl member update`.
     pub advertised: Vec<Url>,
@@ -96,7 +96,8 @@ impl InitialCluster {
         Ok(cluster)
     }
 
-    /// Stores the members in an order that all of them compute alike. Within a member, URLs that other hosts can reach come first.
+    /// Stores the members sorted, so that every member computes the same order. Among the URLs of one member, those that other
+    /// hosts can reach come first.
     fn set_members(&mut self, own: Vec<Url>, others: Vec<Vec<Url>>) {
         fn sorted(mut urls: Vec<Url>) -> Vec<Url> {
             urls.sort_by_cached_key(|url| (url.is_unix(), is_local(&url.host), url.clone()));
@@ -111,7 +112,8 @@ impl InitialCluster {
         self.members.sort();
     }
 
-    /// Returns the peer URL that this member announces: its first own URL, unless the advertised URLs no longer include that one.
+    /// Returns the peer URL that this member announces to the others. That is the first URL in `own`, unless `advertised` is given
+    /// and lacks it. In that case it is the first advertised URL.
     pub(super) fn announced(&self) -> &Url {
         let updated_url = self
             .advertised
@@ -191,13 +193,17 @@ fn named_members(flags: &Flags) -> Result<BTreeMap<String, Vec<Url>>, String> {
     Ok(urls_by_name)
 }
 
-/// Decides how a member without a group starts. `stored_cluster_id` is the cluster id that an interrupted first start has stored.
+/// Decides how a member starts if its data directory has no Raft group yet.
+///
+/// `stored_cluster_id` is the cluster id that an interrupted first start has stored.
 pub(super) async fn start_plan(
     setup: &Setup,
     stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
     // `setup.directory` is the data directory, into which a snapshot may have been restored.
     if let Some(restored) = with_data_dir_context(setup, setup.directory.restored())? {
+        // The restored data is used, unless it has no member list and this member joins a running cluster. `--force-new-cluster`
+        // always uses it.
         if restored.members.is_some() || !setup.cluster.joins_existing || setup.forces_new_cluster {
             return restore_plan(setup, restored, stored_cluster_id).await;
         }
@@ -226,8 +232,8 @@ pub(super) async fn start_plan(
 
 /// Plans the start from a restored snapshot. As in etcd, the members that the restore recorded take precedence over the flags.
 ///
-/// The cluster id includes a digest of the restored state. Without it, members that were restored from different snapshots would
-/// form one cluster. Their logs would match, so they would serve different data for ever.
+/// The cluster id includes a digest of the restored state. Without the digest, members that were restored from different snapshots
+/// would form one cluster. Their logs would match, so Raft would not notice, and they would serve different data for ever.
 async fn restore_plan(
     setup: &Setup,
     Restored { database, members }: Restored,
@@ -240,6 +246,7 @@ async fn restore_plan(
     }
     let mut cluster = setup.cluster.clone();
     if let Some(members) = members {
+        // The sum of etcd's member ids replaces the token: it depends on the restore's token, and is the same for all members.
         cluster.token = members.sum_of_ids.to_be_bytes().into();
         cluster.set_members(members.own, members.others);
     } else {
@@ -283,8 +290,8 @@ async fn initial_identity_and_members(
     {
         tracing::warn!("the peers have different schemes: each of them needs a peer certificate");
     }
-    // A single initial member gets a random cluster id. It may have run before, and the remaining members of that old cluster
-    // must not mistake it for their own member.
+    // A cluster with one initial member gets a random id. The same flags may have started an earlier cluster, whose remaining
+    // members would mistake this node for their own member if both clusters had the same id.
     let cluster_id = match cluster.members[..] {
         [_] => stored_cluster_id.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
         _ => cluster.id(),
@@ -292,8 +299,8 @@ async fn initial_identity_and_members(
     for (url, response) in ask_peers(setup, cluster).await? {
         match response {
             Ok((peer_cluster_id, members)) if peer_cluster_id != cluster_id => {
-                // The peer's cluster waits for this member only if no member has run at this address yet. Otherwise it is an old
-                // cluster, which the new one may be replacing.
+                // The peer is in another cluster. That cluster expects this member if it lists a member at this address that has
+                // never run. Otherwise it is an old cluster, which the new cluster may be replacing.
                 let is_unstarted_at_own_address = |(id, member): (_, &Member)| {
                     member.address == own.address() && !members.incarnations.contains_key(id)
                 };
@@ -330,6 +337,8 @@ async fn initial_identity_and_members(
 }
 
 /// Returns the new identity of a member that was removed from its cluster, if it was added again at the same peer URL.
+///
+/// `former` is the member's identity before the removal.
 pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<StartPlan> {
     let attempt = join_plan(setup, Duration::ZERO).await;
     let start_plan = attempt
@@ -350,6 +359,7 @@ async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failur
                 Err(cause) => causes.push(format!("{url}: {cause}")),
             }
         }
+        // `index` is the log index of a membership, so the highest one is the most recent.
         let newest = memberships
             .into_iter()
             .max_by_key(|(_, members)| members.index);
@@ -434,6 +444,7 @@ async fn ask_peers<'a>(
         let response = ask_for_members(
             &setup.config.peers,
             setup.member(),
+            // The expected ids of the peer's cluster and of the peer. They are only a guess, which the handshake corrects.
             (cluster.id(), node),
             &url.address(),
         )

@@ -1,12 +1,15 @@
-//! Manages the data directory of a node that replaces an etcd member.
+//! Manages the data directory of `multiraft etcd`, a node that replaces an etcd member.
 //!
 //! ```text
 //! fixtures/                        self-signed certificates
 //! member/log, kv, snapshots, …     the node's own data directory
 //!        restored/snap, wal        the output of `etcdutl snapshot restore`
-//!        snap/db, wal/             placeholders, which show scripts that the directory is in use, and which etcd cannot open
+//!        snap/db, wal/             placeholders for etcd's files
 //!        removed-*/                the old files of a member that was removed and added again
 //! ```
+//! Start scripts that were written for etcd look for etcd's files to see whether a member has data. The placeholders satisfy those
+//! scripts, and etcd itself cannot open them.
+//!
 //! Each change of the layout is a series of durable renames. If the process is killed, the next start completes the series.
 
 use std::fs::{self, File};
@@ -22,8 +25,8 @@ use super::wal::{self, Members};
 pub(super) const PLACEHOLDER: &str = "multiraft.wal";
 /// The content of that placeholder file.
 const NOTICE: &str = "This directory has the data of multiraft, which etcd cannot read.\n";
-/// The node's files. Release 0.1.2 kept them in the root, and they are now moved into `member` in this order. The log is last, so a
-/// log in the root shows that the move is unfinished.
+/// The node's files. Release 0.1.2 of multiraft kept them directly in `--data-dir` (the root), and they are now moved into `member`
+/// in this order. The log is last, so a log in the root shows that the move is unfinished.
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 /// The folder in `member` to which the output of a restore is moved.
 const RESTORED: &str = "restored";
@@ -56,6 +59,7 @@ fn has_log(dir: &Path) -> io::Result<bool> {
     }
 }
 
+/// Whether the path is the placeholder that stands in for etcd's database.
 fn is_placeholder(path: &Path) -> bool {
     path.is_file()
         && File::open(path)
@@ -81,7 +85,7 @@ fn create(dir: &Path) -> io::Result<()> {
     multiraft_logdb::create_private_dir(dir).map_err(io::Error::other)
 }
 
-/// Moves a directory entry, and syncs both directories. The entry may have been moved already.
+/// Moves a directory entry, and syncs both directories. A missing entry is not an error, because it may have been moved already.
 fn move_entry(name: &str, from: &Path, to: &Path) -> io::Result<()> {
     if from.join(name).try_exists()? {
         let moved = fs::rename(from.join(name), to.join(name));
@@ -106,6 +110,7 @@ impl DataDir {
         self.root.join("member")
     }
 
+    /// Returns the folder for self-signed certificates, which etcd calls `fixtures`.
     pub fn fixtures(&self) -> PathBuf {
         self.root.join("fixtures")
     }
@@ -133,7 +138,8 @@ impl DataDir {
                 snapshot restore` with an empty directory",
             ));
         }
-        // In this case a script has saved the placeholder as a backup, and then restored it. The member would serve an empty store.
+        // A placeholder without a log means that a script has saved the placeholder as a backup, and then restored it. The member
+        // would serve an empty store.
         if !(has_old_layout || has_new_layout) && is_placeholder(&member.join(DATABASE)) {
             return Err(io::Error::other(format!(
                 "member/snap/db: {}; delete the file to start without data",
@@ -192,6 +198,7 @@ impl DataDir {
             .iter()
             .map(|dir| dir.join(DATABASE))
             .find(|file| is_database(file));
+        // `logs` gets etcd's write-ahead log files from the first directory that has any.
         let mut logs = Vec::new();
         let separate_wal_dir = self.wal_dir.clone().filter(|_| database.is_some());
         for dir in search_dirs
@@ -205,6 +212,7 @@ impl DataDir {
         }
         let members = wal::restored_members(&logs)
             .map_err(|error| io::Error::other(format!("etcd's log is damaged: {error}")))?;
+        // A restore leaves a database, and a log that has only the members. Any other log was written by a running etcd.
         if !logs.is_empty() && (members.is_none() || database.is_none()) {
             return Err(io::Error::other(
                 "an etcd has run on this directory, which stays as it is. To move its data, run `etcdctl snapshot save FILE` against \
@@ -247,6 +255,7 @@ impl DataDir {
             return Ok(());
         }
         create(&snap)?;
+        // The file is written beside `snap` and then moved into it, so that a crash leaves no partial placeholder.
         let mut file = File::create(member.join("db"))?;
         // The placeholder text is padded with newlines to `PLACEHOLDER_BYTES`.
         file.write_all(format!("{:\n<PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes())?;

@@ -1,4 +1,4 @@
-//! Reads etcd's YAML configuration file, and converts its fields into flags.
+//! Reads etcd's YAML configuration file for `multiraft etcd --config-file`, and converts its fields into flags.
 
 use multiraft_server_service::config::decode_text;
 use multiraft_server_service::config::spelling::parse_switch;
@@ -17,6 +17,7 @@ pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     let fields = yaml::parse(&text.map_err(|error| error.to_string())?)?;
     let (mut flags, mut section_flags) = (Vec::new(), Vec::new());
     for (name, value) in non_null_fields(&fields) {
+        // Only the two TLS sections get past this `match`. It converts all other fields itself.
         let side = match &*name {
             "client-transport-security" => "client",
             "peer-transport-security" => "peer",
@@ -68,7 +69,8 @@ fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
 /// Converts a field into a flag's name and value. A mapping as the value is an error only for an etcd flag that is not ignored.
 fn flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
-        // A flag of `multiraft serve` is unknown to etcd, so a valid etcd file may have any value under its name.
+        // A flag of `multiraft serve` is unknown to etcd, so a valid etcd file may have any value under its name. The empty value
+        // counts as absent.
         None if table::is_serve_flag(&name) => Ok((name, String::new())),
         None if table::is_handled(table::canonical(&name)) => {
             Err(format!("{name}: write text, a number or a list"))
@@ -82,6 +84,7 @@ fn tls_flag(side: &str, field: &str) -> Option<String> {
     let is_tls = ["cert", "-file", "tls", "cipher"]
         .iter()
         .any(|word| field.contains(word));
+    // etcd's flags for peers all start with `peer-`. Of its flags for clients, only the allow lists and the CRL get a prefix here.
     let flag = match (side, field) {
         (_, "allowed-cn" | "allowed-hostname") => format!("{side}-cert-{field}"),
         ("peer", _) | (_, "crl-file") => format!("{side}-{field}"),

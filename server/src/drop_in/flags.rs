@@ -1,4 +1,4 @@
-//! Collects etcd's settings from the command line, the environment and the configuration file.
+//! Collects the etcd settings of `multiraft etcd` from the command line, the environment and the configuration file.
 //!
 //! As in etcd, a flag overrides an environment variable, and a configuration file replaces both.
 
@@ -20,7 +20,8 @@ pub(super) enum Request {
     Version,
 }
 
-/// The given settings, by flag name. An empty value counts as absent, except for `auth-token`, where it differs from the default.
+/// The given settings, by flag name. An empty value counts as absent, except for `auth-token`: an empty
+/// `auth-token` disables password logins.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
     values: BTreeMap<String, String>,
@@ -50,6 +51,7 @@ impl Flags {
                 flags.set(&name, &value);
             }
         }
+        // `command_line` gets only the flags and not the variables, because only their syntax is checked here.
         let mut command_line = Self::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
@@ -130,7 +132,7 @@ impl Flags {
         }
     }
 
-    /// Fails if an unsupported flag has any value other than its tolerated one.
+    /// Fails if an unsupported flag is given, unless it has the one value that `table::REFUSED` tolerates, as in `--proxy off`.
     fn check_refused(&self) -> Result<(), String> {
         for (name, tolerated_value, advice) in table::REFUSED {
             let is_off = |value| tolerated_value == "off" && parse_switch(value) == Ok(false);

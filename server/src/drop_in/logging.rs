@@ -27,11 +27,12 @@ pub(super) struct Logging {
 }
 
 impl Logging {
+    /// Reads `--log-level`, `--log-format` and `--log-outputs`.
     pub(super) fn of(flags: &Flags) -> Result<Self, String> {
         let format = flags.read("log-format", |text| LogFormat::from_str(text, true))?;
         let args = LoggingArgs {
             log_level: match flags.text("log-level") {
-                Some("debug") => "info,multiraft=debug", // the libraries would log every frame at this level
+                Some("debug") => "info,multiraft=debug", // at `debug`, the libraries would log every network frame
                 level => level.unwrap_or("info"),
             }
             .to_owned(),

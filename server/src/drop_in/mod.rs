@@ -1,7 +1,10 @@
 //! Runs `multiraft etcd`: a node that is a drop-in replacement for one etcd member.
 //!
 //! [`flags`] collects etcd's settings, [`translate`] converts them into a node's settings, and [`cluster`] determines the
-//! member's identity. The node itself is the same as in `multiraft serve`.
+//! member's identity. The node itself is the same as in `multiraft serve`, and runs one Raft group, which is the etcd cluster.
+//!
+//! A *start script* is a script that was written to manage etcd. Such scripts inspect the member's files and log messages, so this
+//! module imitates both.
 
 mod auto_tls;
 mod cluster;
@@ -65,6 +68,7 @@ pub(crate) fn with_subcommand(arguments: impl Iterator<Item = OsString>) -> Vec<
     arguments
 }
 
+/// Returns the failure that ends `multiraft etcd` with this message.
 fn refused(message: String) -> Failure {
     Failure::Refused {
         what: NAME,
@@ -145,8 +149,11 @@ impl EtcdArgs {
 /// Runs a member until it leaves its cluster. `start_plan` says how a new member creates or joins the cluster, and is `None` for
 /// a restart.
 ///
-/// Returns a new plan if a start script has removed the member and added it again while it was down. The peers are asked about
-/// that only if this node has no replica. Their member lists alone do not prove a removal, because a peer may be lagging.
+/// Returns a new plan if a start script has removed the member and added it again while it was down. Returns `None` if the member
+/// has left its cluster and must stop.
+///
+/// The peers are asked for the member's new id only if this node has no replica. Their member lists alone do not prove a removal,
+/// because a peer may be lagging.
 async fn run_member(
     node: &Node,
     setup: &Setup,
@@ -163,18 +170,18 @@ async fn run_member(
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
         std::future::pending().await
     };
-    // The result is `None` if the member was removed, and otherwise the failure of its start.
+    // `start_result` is `None` if the member was removed. Otherwise it holds the error with which the start has failed.
     let start_result = tokio::select! {
         biased;
         () = node.removed() => None,
-        // A peer has forced a new cluster that does not include this member.
+        // A peer has used `--force-new-cluster`, and the new cluster does not include this member.
         peer = node.left_out() => {
             let peer = peer.map(tracing::field::display);
             tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
         start_result = serving => {
-            // `serving` ends only with an error. If the data directory knows the group, the member does not try to rejoin.
+            // `serving` ends only with an error. A member whose data directory has or had the group does not try to rejoin.
             if node.knows_group() {
                 return start_result;
             }
@@ -208,6 +215,8 @@ fn identity_of(node: &Node) -> Identity {
 }
 
 /// Starts the node. With a new data directory, the identity is first determined from the flags and the peers.
+///
+/// Also returns the plan by which a new member creates or joins the cluster, or `None` if the data directory has an identity.
 async fn start(
     setup: &Setup,
     rejoin_plan: Option<StartPlan>,

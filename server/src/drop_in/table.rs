@@ -1,4 +1,6 @@
-//! Lists the flags of etcd 3.4 to 3.7, grouped by how they are handled. The prefix `experimental-` of a flag is ignored.
+//! Lists the flags of etcd 3.4 to 3.7, grouped by how `multiraft etcd` handles them.
+//!
+//! The prefix `experimental-` of a flag is ignored.
 
 use crate::cli::wrap::wrapped;
 

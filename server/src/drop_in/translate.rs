@@ -1,4 +1,6 @@
-//! Translates the etcd flags of `multiraft etcd` into the settings of a node. `multiraft serve` is the native way to start one.
+//! Translates the etcd flags of `multiraft etcd` into the settings of a node.
+//!
+//! `multiraft serve` starts the same node with multiraft's own flags, and `multiraft etcd` accepts some of those too.
 
 mod listeners;
 
@@ -24,7 +26,7 @@ use super::table;
 use super::url::Url;
 
 pub(super) const PEER_PORT: u16 = 2380;
-/// bcrypt's highest cost. etcd uses its default cost for any higher value.
+/// The highest cost that bcrypt defines. etcd uses its default cost for any higher value. `MAX_COST` is multiraft's own, lower limit.
 const MAX_BCRYPT_COST: u32 = 31;
 
 /// All settings that are needed to start a member. The cluster id and node id in `config` are placeholders.
@@ -34,7 +36,9 @@ pub(super) struct Setup {
     /// The node's additional settings, which are not part of `Config`.
     pub tuning: Tuning,
     pub logging: Logging,
+    /// The member's `--data-dir`.
     pub directory: DataDir,
+    /// Whether `--force-new-cluster` is given.
     pub forces_new_cluster: bool,
     /// The cluster that the `--initial-*` flags describe.
     pub cluster: InitialCluster,
@@ -47,6 +51,7 @@ pub(super) struct Setup {
 }
 
 impl Setup {
+    /// Translates and validates the flags.
     pub(super) fn of(flags: &Flags) -> Result<Self, String> {
         let mut member = EtcdMember::default();
         flags
@@ -209,8 +214,8 @@ impl Setup {
         let retention_text = &history.auto_compaction_retention;
         match history.retention() {
             Ok(retention) => config.retention = retention,
-            // In revision mode, etcd converts a duration to nanoseconds, and retains that many revisions. No cluster ever has that
-            // many, so nothing is compacted.
+            // `serve` rejects this value, but etcd accepts it. In revision mode, etcd converts a duration to nanoseconds, and retains
+            // that many revisions. No cluster ever has that many, so nothing is compacted.
             Err(_)
                 if parse_period(retention_text).is_ok()
                     || retention_text.parse::<u64>().is_ok() =>

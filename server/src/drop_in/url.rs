@@ -1,4 +1,4 @@
-//! Parses and compares the URLs in etcd's flags.
+//! Parses and compares the URLs in the flags of `multiraft etcd`, such as `--listen-client-urls`.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -123,6 +123,7 @@ async fn resolve(address: &PeerAddress) -> Vec<SocketAddr> {
 /// Returns the listeners for these URLs, without duplicates and without those that a wildcard address covers.
 pub(super) fn listeners(urls: &[Url]) -> Vec<Listen> {
     let mut candidates: Vec<_> = urls.iter().map(Url::listen).collect();
+    // Wildcard addresses come first, so that they are kept and the addresses that they cover are dropped.
     candidates.sort_by_key(|listener| !socket::is_wildcard(&listener.host));
     let mut distinct: Vec<Listen> = Vec::new();
     for listener in candidates {

@@ -1,7 +1,9 @@
 //! Reads the members of a new cluster from the write-ahead log that `etcdutl snapshot restore` writes.
 //!
+//! `multiraft etcd` needs them to start on a restored data directory. The log is a series of frames:
+//!
 //! ```text
-//! frame: u64 little endian (56 bits of length; the top byte has the padding) | record | padding to 8 bytes
+//! frame: u64 little endian (56 bits of length; the top byte has the padding's length) | record | padding to 8 bytes
 //! ```
 //! A restore writes one entry of term 1 for each member. A higher term shows that etcd has run and held an election. Its log may
 //! then contain writes that its database lacks.
@@ -59,7 +61,9 @@ struct Member {
 /// The peer URLs of a restored cluster.
 #[derive(Debug, Default)]
 pub(super) struct Members {
+    /// The URLs of the member for which this data directory was restored.
     pub own: Vec<Url>,
+    /// The URLs of each other member.
     pub others: Vec<Vec<Url>>,
     /// The sum of all member ids. An id is a hash of the member's URLs and the cluster's token, so all members get the same sum.
     pub sum_of_ids: u64,
@@ -85,6 +89,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the members that a restore has written to the log, or `None` if etcd has run on this log since.
 pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>> {
+    // A restore writes exactly one file.
     let [file] = files else {
         return Ok(None);
     };

@@ -1,4 +1,6 @@
-//! Parses YAML as etcd does: only the first document is read, `<<` merges mappings, and a repeated key replaces the earlier one.
+//! Parses the YAML of the configuration file of `multiraft etcd`.
+//!
+//! As in etcd, only the first document is read, `<<` merges mappings, and a repeated key replaces the earlier one.
 //!
 //! Scalars are kept as text, because the type of a value depends on its field.
 
@@ -50,7 +52,7 @@ impl Value {
 
 /// Returns the top-level fields of the first document in `text`.
 pub(super) fn parse(text: &str) -> Result<Fields, String> {
-    // The parser panics if a block scalar ends without a line break.
+    // A line break is appended, because the parser panics if a block scalar ends without one.
     let (text, mut parser) = (format!("{text}\n"), Parser::new());
     parser.set_input(text.as_bytes());
     let mut reader = Reader {

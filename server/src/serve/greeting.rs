@@ -1,4 +1,4 @@
-//! Logs the address of the web console and a suggested next command, once a node has started.
+//! Logs the address of the web console and a suggested next command, once `multiraft serve` has started its node.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 

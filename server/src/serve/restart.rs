@@ -1,7 +1,7 @@
-//! Restarts a node that has failed on a disk error, once its disk works again.
+//! Restarts the process of `multiraft serve` after its node has failed on a disk error, once the disk works again.
 //!
 //! A failed sync is never retried, because the kernel may have dropped the dirty pages. Only the recovery at startup can
-//! determine which data is durable.
+//! determine which data is durable. A *probe* is one test of whether the disk works.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -1,4 +1,12 @@
-//! Three replicas with model disks, for the unit tests of the extensions.
+//! An in-memory cluster of three Raft replicas, for the unit tests of the extensions `history`, `conflict` and `barrier`.
+//!
+//! A group that is restored from old disks, or bootstrapped twice, can have two logs with different entries at the same index and
+//! term. The extensions detect such different *histories*, and use these terms:
+//!
+//! - A *mark* identifies one leader's term by a random number that the leader draws. A *lineage* is the list of a log's marks.
+//! - The *founding* is the group's bootstrap. The mark of the leader that wrote entry 1 identifies it.
+//! - A *rival* is a peer with another history. A replica forgets a rival that stays silent for some election timeouts.
+//! - An *incarnation* is the random id of a node's data directory.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +22,20 @@ use crate::raft::{Group, Identity, Limits, RoleName};
 use crate::traits::{GroupWrite, PeerAddress, StoredGroup};
 use crate::types::{GroupId, HardState, Index, NodeId, Term};
 
-/// Far more ticks than an election or the expiry of a rival takes.
+/// Far more ticks than it takes to hold an election, or to forget a rival.
 pub const LONG_TICKS: u32 = 300;
 
 pub fn id(node: u32) -> NodeId {
     NodeId::new(node).expect("not zero")
 }
 
-/// The disk of one of three voters. Each node's incarnation is its id.
+/// The simulated disk of one of three voters. It stores only the index and term of each entry, in `stored.terms`: each item there
+/// is a run of entries, as (first index, last index, term).
 #[derive(Clone)]
 pub struct Disk {
     pub stored: StoredGroup,
     pub membership: Membership,
-    /// The index of the latest truncation.
+    /// The first index that the latest truncation of the log has removed.
     pub truncated_from: Option<Index>,
 }
 
@@ -54,7 +63,7 @@ impl Disk {
         disk.in_term(1)
     }
 
-    /// A disk with the entries of term 1 up to `last`, all committed.
+    /// A disk with the entries of term 1 up to `last`, all committed. Term 1 has a mark, and each node's incarnation is its id.
     pub fn committed(last: u64) -> Self {
         let mut disk = Self::blank().with_entries(1, last, 1);
         disk.stored.hard_state.commit = Index(last);
@@ -73,18 +82,20 @@ impl Disk {
         disk
     }
 
-    /// Adds entries from a leader that drew no mark, so the lineage does not identify their term.
+    /// Appends the entries from `first` to `last` in `term`. That term gets no mark, as with a leader of an earlier release.
     pub fn with_entries(mut self, first: u64, last: u64, term: u64) -> Self {
         let run = (Index(first), Index(last), Term(term));
         self.stored.terms.push(run);
         self.in_term(term)
     }
 
+    /// Sets the current term in the hard state.
     pub fn in_term(mut self, term: u64) -> Self {
         self.stored.hard_state.term = Term(term);
         self
     }
 
+    /// Stores a replica's write: its hard state, its truncation of the log, and its new entries.
     pub fn write(&mut self, write: &GroupWrite) {
         let stored = &mut self.stored;
         stored.hard_state = write.hard_state.unwrap_or(stored.hard_state);
@@ -105,6 +116,7 @@ impl Disk {
         }
     }
 
+    /// Returns only the entry at `first`. It is a no-op with the stored term, because the disk keeps no payloads.
     pub fn read(&self, first: Index) -> Vec<Block> {
         let run = self.stored.terms.iter().find(|run| first <= run.1);
         let term = run.expect("the entry is stored").2;
@@ -120,7 +132,7 @@ impl Disk {
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, (Group, Disk)>,
     pub limits: Limits,
-    /// The number of history requests so far.
+    /// The number of history requests so far. With such a request, a replica asks for a summary of a peer's log.
     pub questions: usize,
 }
 
@@ -136,7 +148,11 @@ impl Cluster {
         }
     }
 
-    /// Node 3 elects node 1, and fails before it gets an entry. Node 2 then starts on the original disk.
+    /// Builds a cluster in which a majority was rolled back to an older disk:
+    ///
+    /// 1. Nodes 1 and 3 start from `copy`, the older disk.
+    /// 2. Node 1 is elected with the vote of node 3. Node 3 stops before it receives an entry.
+    /// 3. Node 2 starts from `original`, the disk that was not rolled back, and `LONG_TICKS` pass.
     pub fn after_rollback(pre_vote: bool, copy: &Disk, original: Disk) -> Self {
         let mut cluster = Self::new(pre_vote);
         cluster.start(1, copy.clone());
@@ -160,6 +176,7 @@ impl Cluster {
         self.nodes.insert(id(node), (replica, disk));
     }
 
+    /// Stops a node, tells the other nodes that it is down, and returns its disk.
     pub fn stop(&mut self, node: u32) -> Disk {
         let (replica, mut disk) = self.nodes.remove(&id(node)).expect("it runs");
         disk.membership = replica.stored_membership();
@@ -173,11 +190,11 @@ impl Cluster {
         &mut self.nodes.get_mut(&id(node)).expect("it runs").0
     }
 
-    /// Ticks only this node, until it leads.
-    pub fn elect(&mut self, node: u32, arrives: fn(&Envelope) -> bool) {
+    /// Ticks only this node, until it is the leader. Only the messages that `should_deliver` accepts arrive.
+    pub fn elect(&mut self, node: u32, should_deliver: fn(&Envelope) -> bool) {
         for _ in 0..LONG_TICKS {
             self.replica(node).step(Input::Tick);
-            self.settle(arrives);
+            self.settle(should_deliver);
             if self.replica(node).role() == RoleName::Leader {
                 return;
             }
@@ -185,7 +202,7 @@ impl Cluster {
         panic!("node {node} is not elected");
     }
 
-    /// Restarts nodes 1 and 3, which lead in turn.
+    /// Holds `count` elections, which nodes 1 and 3 win alternately. Both nodes restart before each election.
     pub fn change_leaders(&mut self, count: u32) {
         for round in 0..count {
             for node in [1, 3] {
@@ -199,6 +216,7 @@ impl Cluster {
         }
     }
 
+    /// Lets time pass: ticks every node this many times, and delivers all messages after each tick.
     pub fn pass(&mut self, ticks: u32) {
         for _ in 0..ticks {
             for (replica, _) in self.nodes.values_mut() {
@@ -208,7 +226,9 @@ impl Cluster {
         }
     }
 
-    pub fn settle(&mut self, arrives: fn(&Envelope) -> bool) {
+    /// Performs the replicas' writes and delivers their messages, until no replica has anything left to do. Messages that
+    /// `should_deliver` rejects are dropped.
+    pub fn settle(&mut self, should_deliver: fn(&Envelope) -> bool) {
         let mut is_busy = true;
         while std::mem::take(&mut is_busy) {
             let mut sent = Vec::new();
@@ -221,8 +241,10 @@ impl Cluster {
                 }
                 sent.extend(effects.send.into_iter().chain(effects.send_when_durable));
             }
-            for mut envelope in sent.into_iter().filter(arrives) {
+            for mut envelope in sent.into_iter().filter(should_deliver) {
+                // Each node's incarnation is its id.
                 envelope.incarnation = envelope.from.get().into();
+                // A history request is encoded as a vote request in term 0.
                 let is_vote = matches!(envelope.message, Message::RequestVote(_));
                 self.questions += usize::from(is_vote && envelope.term == Term::ZERO);
                 if let Some((replica, _)) = self.nodes.get_mut(&envelope.to) {
@@ -232,6 +254,7 @@ impl Cluster {
         }
     }
 
+    /// Asserts that the log of node 1 does not grow for `LONG_TICKS`. A new leader would append an entry. `case` labels a failure.
     pub fn assert_no_election(&mut self, case: &str) {
         let last = self.replica(1).log.last();
         self.pass(LONG_TICKS);

@@ -1,7 +1,8 @@
 //! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases up to 0.3.0 took every character literally. An argument is **ambiguous** if those releases accepted it, but gave it
-//! another meaning than etcdctl or this parser does. A note on standard error then says how the argument was interpreted.
+//! Releases of multiraft up to 0.3.0 took every character literally, including quotes. An argument is **ambiguous** if those
+//! releases accepted it, and etcdctl or this parser interprets it differently. A note on standard error then says how this parser
+//! has interpreted the argument.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -114,9 +115,9 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let is_ambiguous = if target == CompareTarget::Value {
         key.is_ambiguous || operand.is_ambiguous || is_new_operator
     } else {
-        // Earlier releases accepted only a bare decimal number. etcdctl prints lease ids in hexadecimal.
+        // Earlier releases accepted only a bare decimal number here, so no other operand can be ambiguous.
         let decimal = parse_number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
-        // A single digit has the same value in both bases.
+        // etcdctl prints lease ids in hexadecimal, so the user may have meant that base. A single digit is the same in both bases.
         let may_be_hexadecimal = |id: i64| target == CompareTarget::Lease && id.unsigned_abs() > 9;
         decimal.is_some_and(|id| key.is_ambiguous || may_be_hexadecimal(id))
     };
@@ -261,6 +262,7 @@ fn read_put(text: &str) -> Result<Parsed<Request>, String> {
         let (key, rest) = text.split_once(' ')?;
         Some((Word::literal(key, REQUEST_QUOTES), rest))
     };
+    // A quoted key without a value is an error. `bare` would otherwise split it at a space inside the quotes.
     let is_only_key = matches!(split_quoted(text, REQUEST_QUOTES), Some((_, "")));
     let split = split_quoted_word(text).or_else(bare);
     let (key, rest) = split.filter(|_| !is_only_key).ok_or(REQUEST_FORM)?;
@@ -285,7 +287,8 @@ fn read_put(text: &str) -> Result<Parsed<Request>, String> {
     })
 }
 
-/// Parses the keys of `get` or `del`. `request` builds the request from the first key and the range end.
+/// Parses the keys of `get` or `del`. `action` is the verb for the note. `request` builds the request from the first key and the
+/// range end.
 fn read_range(
     text: &str,
     action: &str,
@@ -308,6 +311,7 @@ fn read_range(
             format!("all keys that start with {first}"),
         ),
         "--from-key" => {
+            // etcd's API has no empty key. A zero byte as both the key and the range end means all keys.
             let unbounded = Bytes::from_static(NO_UPPER_BOUND);
             let key = Some(key.bytes).filter(|key| !key.is_empty());
             (
@@ -315,6 +319,7 @@ fn read_range(
                 format!("all keys from {first} on"),
             )
         }
+        // Any other text after a quoted key must be one word, which is the end of the range.
         text => {
             let end = Word::whole(text, REQUEST_QUOTES);
             let is_one_word = !text.starts_with('-') && !text.contains(char::is_whitespace);

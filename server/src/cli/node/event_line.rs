@@ -1,4 +1,4 @@
-//! Formats a node's event as one readable line.
+//! Formats a node's event as one readable line, for `node watch` and `multiraft dev`.
 //!
 //! ```text
 //! 2022-07-27T01:38:07.123Z  LeaderUpdated          group 1  term 300  leader 3
@@ -22,6 +22,7 @@ pub fn coloured_line(event: &Event, node: Option<NodeId>) -> String {
     })
 }
 
+/// Builds the line. `paint` applies a style to one part of the line, or returns that part unchanged.
 fn line(text: &EventText, node: Option<NodeId>, paint: impl Fn(&str, Style) -> String) -> String {
     let kind_style = match text.tone {
         Tone::Good => Style::new().green(),

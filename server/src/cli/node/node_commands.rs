@@ -22,6 +22,8 @@ use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
 /// Sets a node's mode. Retiring a node prints its risks first, and asks an interactive user to confirm them.
+///
+/// `what` names the command in messages.
 pub(super) async fn set_mode(
     what: &'static str,
     args: &NodeModeArgs,
@@ -60,6 +62,7 @@ pub(in crate::cli) async fn decommission(
     } else if let Some(directory) = Directory::find(what, &options).await? {
         directory
     } else {
+        // The cluster has no directory.
         return remove_from_groups(args.node(), &args.connection).await;
     };
     let records = directory.nodes().cloned();
@@ -69,6 +72,7 @@ pub(in crate::cli) async fn decommission(
         nodes: retired.collect(),
         ..Changed::default()
     };
+    // A node that is retired already needs no change.
     if changed.nodes.is_empty() {
         // An interactive user must confirm if the node's groups would be spread over fewer failure zones.
         consent::ask(
@@ -99,7 +103,7 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
         output_error = output_error.take().or(printed.err());
     };
     let options_without_warnings = connection.options().quiet();
-    // The statuses of the endpoints and their peers show which groups would lose fault tolerance.
+    // The statuses of the endpoints and their peers show which groups would lose fault tolerance. `Survey` collects them.
     if let Ok(mut survey) = Survey::of(&options_without_warnings).await {
         groups::ask_peers(&mut survey, node, &options_without_warnings).await;
         let replicas = survey.statuses.iter().flat_map(|status| &status.groups);
@@ -120,6 +124,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let client = args.node.connect("drain").await?;
     let mut admin = client.admin();
     let response = admin.drain(client.request(DrainRequest {}));
+    // `Client::answer` waits for the response, at most until the timeout.
     let response = client.answer("drain", response).await?;
     let still_led = response.kept.iter();
     let still_led =
@@ -136,6 +141,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     }
 }
 
+/// Runs `node list`, which prints the directory's report of the cluster's state (its `survey`) as a table of nodes.
 pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
     let survey = Directory::connect("node list", &connection.options())
         .await?

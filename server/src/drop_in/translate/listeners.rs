@@ -1,4 +1,4 @@
-//! Translates etcd's client, metrics and peer URLs into listeners. The scheme of each URL decides whether it uses TLS.
+//! Translates the client, metrics and peer URLs of `multiraft etcd` into listeners. The scheme of each URL decides whether it uses TLS.
 
 use multiraft_engine::traits::PeerAddress;
 use multiraft_server_service::config::spelling::parse_switch;
@@ -102,7 +102,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Sets the listeners for peers, the announced Raft address, and their certificates.
+    /// Sets the listeners for peers, the Raft address that this member announces to them, and the peer certificates.
     pub(super) fn set_peer_listeners(
         &mut self,
         flags: &Flags,
@@ -143,7 +143,8 @@ impl Setup {
         member.peer_ports.aliases = self.cluster.aliases();
 
         let tls = self.peer_certificates(flags, &urls);
-        // If the first listener needs no TLS, missing certificates disable the other ones instead of preventing the start.
+        // The pattern matches if the certificates are missing, some listener needs TLS, and the first listener does not. The TLS
+        // listeners are then dropped, so that the member can still start.
         if let (Err(error), true, [(_, false), ..]) = (
             &tls,
             member.peer_ports.has_tls(),
@@ -158,6 +159,7 @@ impl Setup {
             self.warn_of_unused_tls_flags(flags, PEER_TLS)?;
             // Here the certificates are only used to dial peers with https URLs, so unusable ones do not prevent the start.
             let is_usable = |(files, check): (CertificateFiles, PeerCheck)| {
+                // `Nothing` means a self-signed certificate, whose files may not exist yet.
                 check == PeerCheck::Nothing
                     || Credentials::open_with(
                         &Authentication::Certificates(files),
@@ -207,6 +209,7 @@ impl Setup {
         Ok((files, check))
     }
 
+    /// Adds a warning if a certificate or client authentication is configured. The caller has found that no listener uses TLS.
     fn warn_of_unused_tls_flags(
         &mut self,
         flags: &Flags,
