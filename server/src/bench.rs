@@ -1,4 +1,4 @@
-//! Runs `multiraft bench`. The benchmarks are in the crate `multiraft-server-bench`, which has a higher optimisation level.
+//! Runs `multiraft bench`. The benchmarks are in the crate `multiraft-server-bench`, which is compiled with a higher optimisation level.
 
 use std::path::Path;
 

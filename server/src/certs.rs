@@ -1,4 +1,5 @@
-//! A minimal certificate authority (CA) for getting started: creates a cluster's two CAs, and the certificates that they sign.
+//! Implements `multiraft certs`, a minimal certificate authority (CA) for getting started. The command creates a cluster's two CAs, and
+//! the certificates that they sign.
 //!
 //! ```text
 //! ca.pem        ca.key           signs  node-1.pem        a node's server certificate for its clients
@@ -204,7 +205,8 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = alt_names(&args.host)?;
-    // A certificate with `--host` is restricted to the groups that those host names select. `TENANT_URI` marks it as such.
+    // A certificate with `--host` gives access only to the Raft groups that those host names select. The name `TENANT_URI`
+    // tells the nodes to enforce that restriction.
     if !args.host.is_empty() {
         params
             .subject_alt_names
@@ -251,6 +253,7 @@ impl Authority {
         Ok(Self { issuer, cluster })
     }
 
+    /// Generates a key, and signs a certificate for it. `name` is the file stem under which both are saved later.
     fn sign(&self, name: String, params: &CertificateParams) -> Result<IssuedCertificate, Failure> {
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;

@@ -3,6 +3,9 @@
 //! A node hosts replicas of many Raft groups. The engine's `Host` runs them on a few threads, the *shards*. One special group, the
 //! *directory*, stores a record of each node and each group. A node *enrols* to get its record, and keeps a copy of all records.
 //! A node can also run as an etcd *member*, with a single group.
+//!
+//! The *log* is the write-ahead log that all groups share. The *store* holds their keys. The *event hub* receives the engine's events,
+//! and tracks the leader and the members of each local group.
 
 mod enrolment;
 #[doc(hidden)]
@@ -162,10 +165,13 @@ pub struct Node {
     parts: NodeParts,
     operations: Arc<Operations>,
     health: HealthReporter,
+    /// Tells `server`, the task that serves the API, to stop.
     stop: oneshot::Sender<()>,
     server: JoinHandle<()>,
+    /// The servers of the metrics pages, one for each address.
     metrics: Vec<JoinHandle<()>>,
-    /// Two tasks: one wakes watchers, and the other declines forwarded calls during the start. Dropping the set ends them.
+    /// The task that wakes watchers, and the task that declines the calls that peers forward while this node is starting.
+    /// Dropping the set ends both.
     _waker_tasks: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
     background: JoinSet<()>,
@@ -210,9 +216,11 @@ impl Node {
         let settings = Arc::new(settings);
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
+        // The bucket is the object store of the continuous backup, if one is configured.
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
-        // An index that would exceed the memory limit must not be loaded. The limit is set before the log is replayed.
+        // A group's in-memory key index must not be loaded if it would exceed the memory limit. The replay of the log loads indexes,
+        // so the limit is set first.
         memory::limit_index_loading(&machine);
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
@@ -254,7 +262,7 @@ impl Node {
         } else {
             Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
         });
-        // A replica that may hold the last copy of a write is exported before it is discarded. This tells the engine so.
+        // The engine must keep a replica that may hold the last copy of a write, until the node has exported its data to a file.
         host.supervision().enable_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
@@ -290,8 +298,9 @@ impl Node {
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
+        // `clocks` is a channel that closes after the first comparison of this node's clock with those of its peers.
         let clocks = clocks::spawn(&parts, &mut background);
-        // The continuous backup ("shipping") starts after the first comparison of this node's clock with those of its peers.
+        // The continuous backup ("shipping") starts only after that comparison.
         let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), clocks);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
@@ -333,7 +342,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns when each shard (a thread of the engine) has run one loop iteration.
+    /// Waits until each shard (a thread of the engine) has run one loop iteration.
     pub async fn ping(&self) {
         self.parts.host.survey(&[]).await;
     }
@@ -349,7 +358,7 @@ impl Node {
     pub async fn shut_down(mut self) -> Result<(), NodeError> {
         self.background.shutdown().await;
         condition::tell(&self.health, ServingStatus::NotServing).await;
-        // The backup records which groups it must still upload, while this node still leads them.
+        // The backup must list the groups to upload before this node transfers their leaderships.
         self.shipping.begin_stop();
         self.parts.host.drain(TRANSFER_TIMEOUT).await;
         if self.stop.send(()).is_err() {
@@ -413,7 +422,7 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
     // `tend` periodically removes the admission state of idle groups and client addresses.
     let gate = node.gate.clone();
     tasks.spawn_boxed(async move { gate.tenants().tend().await });
-    // While the node is saturated, `share_fairly` throttles its heaviest users.
+    // `share_fairly` throttles the busiest groups and client addresses while the node's processors or its disk are saturated.
     let (gate, is_saturated) = (
         node.gate.clone(),
         saturation::probe(node.host.clone(), &node.log),
@@ -476,7 +485,7 @@ fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
     }
 }
 
-/// Returns the groups that this node has left, and that continue on other nodes.
+/// Returns the groups that this node has left and that continue on other nodes, each with its last known membership.
 fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     let groups = log.descriptions().into_iter();
     let left = groups.filter_map(|(group, meta)| {
@@ -489,6 +498,7 @@ fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     left.collect()
 }
 
+/// Opens the Raft port. `clients` is the address of this node's API, which the transport announces to peers.
 async fn bind_transport(
     config: &Config,
     member: &EtcdMember,
@@ -529,6 +539,7 @@ async fn bind_transport(
     })
 }
 
+/// Returns the method by which nodes authenticate each other. A shared secret is read from its file.
 fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateError> {
     Ok(match peers {
         PeerIdentity::None => Authentication::None,
@@ -596,11 +607,12 @@ fn about(
     }
 }
 
+/// Derives the engine's configuration from the node's settings and from its division of the memory.
 fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineConfig {
     let mut engine = EngineConfig::new(config.node);
     engine.incarnation = log.incarnation();
     engine.command_format = FORMAT;
-    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the receiving node applies its own limit
+    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the node that receives a request enforces its own limit
     engine.snapshot_entries = config.snapshot_entry_threshold;
     engine.snapshot_bytes = log_size::threshold(config.snapshot_bytes, log);
     engine.retain_entries = config.compaction_retain_entries;
@@ -613,10 +625,11 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
         .as_nanos()
         .div_ceil(config.heartbeat_period.as_nanos());
     engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
-    // A leader with a stuck disk steps down after this time. The time is long, because members that are all slow could not elect a
-    // successor. The health checks transfer leadership earlier if another member is healthier.
+    // A leader with a stuck disk steps down after this time. The time is long, because no successor could be elected if the disks of
+    // all members are slow. The health checks transfer leadership earlier if another member is healthier.
     engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
-    engine.limits.commit_notice = CommitNotice::AtOnce; // clients watch keys at followers
+    // Followers learn each new commit index at once, because clients may watch keys at a follower.
+    engine.limits.commit_notice = CommitNotice::AtOnce;
     engine
 }
 

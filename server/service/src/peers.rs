@@ -1,10 +1,11 @@
 //! Serves *inquiries*: requests that other nodes send to the Raft port, with the messages of `inquiry.proto`.
 //!
-//! A node has no client certificate for its peers' API ports, so its web console queries the peers with inquiries.
+//! Nodes use inquiries to join a cluster and to exchange state. The web console also queries peers with inquiries, because a node has
+//! no client certificate for their API ports.
 //!
-//! The sender determines which requests are allowed:
+//! The sender's relation to this node decides which console requests are allowed:
 //! - A member of a group may ask for that group's watches and leases, for a snapshot, or for a leadership transfer.
-//! - A node that shares any group with this one may ask it to transfer all its leaderships.
+//! - A node that shares any group with this one may ask this node to transfer all its leaderships.
 //! - An enrolled node (one that the cluster's metadata lists) may ask for all of these.
 //!
 //! Add new kinds of request between enrolled nodes to the gRPC service `Peer`, not here.
@@ -39,7 +40,7 @@ enum Request {
     Clock,
     /// A notice about the sender's memory.
     Memory(MemoryNotice),
-    /// A request of a console. `None` if the request is malformed, or unknown to this version.
+    /// A request of a web console, with its topic. `None` if the request is malformed, or unknown to this version.
     Report(Option<About>),
 }
 
@@ -48,8 +49,8 @@ fn decode(bytes: &[u8]) -> Request {
     match request.subject.take() {
         // A field other than `subject` is set.
         _ if request != PeerRequest::default() => Request::PeerState(request),
-        // The three ways to join: a node without groups enrols, a node with groups is adopted, and a machine with an empty disk
-        // asks for a node id under its fixed number (its "seat").
+        // There are three ways to join the cluster. `Enrol` registers a node without groups, and `Adopt` a node that has groups.
+        // With `Seat`, a machine with an empty disk asks for a node id, and identifies itself by its fixed number (its "seat").
         Some(Subject::Enrol(node)) => Request::Join(Question::Enrol(node)),
         Some(Subject::Adopt(address)) => Request::Join(Question::Adopt(address)),
         Some(Subject::Seat(seat)) => Request::Join(Question::Seat(seat)),
@@ -64,7 +65,7 @@ fn decode(bytes: &[u8]) -> Request {
     }
 }
 
-/// Serves inquiries until the future is dropped. The transport bounds the number of open ones.
+/// Serves inquiries until the future is dropped. The transport bounds the number of open inquiries.
 ///
 /// `reporter` builds the reports for consoles, and gives access to the rest of the node.
 pub(crate) async fn serve(reporter: Arc<Reporter>) {

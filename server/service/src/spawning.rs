@@ -3,8 +3,10 @@
 use futures_util::FutureExt;
 use tokio::task::{AbortHandle, JoinSet};
 
+/// An extension of `JoinSet` that boxes a future before spawning it.
 pub(crate) trait SpawnBoxed<T> {
-    /// Tokio generates over a hundred functions for each type of future that it spawns. Boxed futures share them.
+    /// Tokio generates over a hundred functions for each type of future that it spawns. Boxed futures have one type, so they share
+    /// those functions.
     fn spawn_boxed(&mut self, task: impl Future<Output = T> + Send + 'static) -> AbortHandle;
 }
 

@@ -1,7 +1,8 @@
-//! The procedure that issues and revokes the credentials of a tenant. It parses no command line and prints nothing.
+//! Issues and revokes the credentials of a tenant, for `multiraft group credentials`. The caller parses the command line and prints
+//! the results.
 //!
-//! A tenant is the user of one group. Its credentials have a generation number, which rises with each rotation. The cluster's
-//! directory (its metadata group) records the newest generation, and the oldest one that the nodes still accept.
+//! A tenant is the set of clients of one Raft group. Its credentials have a generation number, which rises with each rotation. The
+//! cluster's directory (its metadata group) records the newest generation, and the oldest one that the nodes still accept.
 //!
 //! ```text
 //! check the CA ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
@@ -47,8 +48,9 @@ pub(crate) struct Request {
     /// Whether all generations but the newest are revoked (`--revoke-older`).
     pub revokes_older: bool,
     pub common_name: Option<String>,
-    /// The validity period of the certificate.
+    /// The validity period of the certificate, in days.
     pub days: Option<u16>,
+    /// The function that reports warnings to the user.
     pub on_warnings: fn(&[String]),
 }
 
@@ -67,6 +69,7 @@ impl Request {
     ///
     /// Without a signer, no certificate is issued. The certificate is delivered in two steps. `stage` runs before the cluster is
     /// changed, and does the work that is likely to fail. `publish` runs afterwards, and completes the delivery.
+    /// `publish` gets the result of `stage`, the group's record and the certificate's generation.
     pub async fn run<S>(
         &self,
         signer: Option<Signer>,
@@ -79,6 +82,7 @@ impl Request {
             return Err(refused(format!("{} is deleted", group_title(&group))));
         }
         let current_generation = group.policy.unwrap_or_default().credential_generation;
+        // A tenant's own new CA always begins a new generation.
         let starts_new_generation = self.is_rotating || matches!(signer, Some(Signer::Own(_)));
         let generation = current_generation.saturating_add(starts_new_generation.into());
         if let Some(signer) = signer {
@@ -140,7 +144,8 @@ impl Request {
             Signer::Cluster(authority) => {
                 let days = self.days.unwrap_or(DEFAULT_DAYS);
                 let sign = |generation| authority.sign(name, tenant, generation, days);
-                // The test uses the current generation, because the directory has not recorded the new one yet.
+                // The nodes' trust in the CA is tested with a certificate of the current generation, because the directory has not
+                // recorded the new generation yet.
                 let test_certificate =
                     sign(group.policy.unwrap_or_default().credential_generation)?;
                 let endpoint = directory.client().endpoint();
@@ -186,7 +191,8 @@ impl Request {
             tenant.answer(WHAT, tenant.kv().range(range)).await
         };
         match test_read.await {
-            // Any response from the node, even an error, proves that the TLS handshake has succeeded.
+            // A status without a source error comes from the node, and not from the connection. Any response from the node, even an
+            // error, proves that the TLS handshake has succeeded.
             Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => {
                 Ok(())
             }

@@ -1,6 +1,6 @@
-//! Keeps generated secrets out of git.
+//! Keeps the secrets that commands write, such as private keys, out of git by adding rules to `.gitignore`.
 //!
-//! The rules name only the secrets. A rule for all files would hide the user's own work after `--dir .`.
+//! The rules name only the secrets. A rule for all files would also hide the user's own files if a command runs with `--dir .`.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -12,7 +12,7 @@ use crate::cli::print_note;
 /// The file with the Kubernetes Secrets of `group credentials`.
 pub(crate) const SECRETS_FILE: &str = "secrets.yaml";
 
-/// Calls [`ignore_secret`] if the file's name shows that it holds a private key.
+/// Calls [`ignore_secret`] if the file is a private key (`*.key`) or `secrets.yaml`.
 pub(crate) fn ignore_if_secret(file: &Path) {
     if standard_rule(file).is_some() {
         ignore_secret(file);
@@ -40,7 +40,8 @@ fn standard_rule(file: &Path) -> Option<&'static str> {
     }
 }
 
-/// Returns a rule for this file alone. Pattern characters are escaped, and `?` replaces those that a rule cannot contain.
+/// Returns a rule for this file alone. Pattern characters are escaped. The wildcard `?` replaces each character that a rule
+/// cannot contain.
 fn exact_rule(file: &Path) -> String {
     let mut rule = "/".to_owned();
     for character in file

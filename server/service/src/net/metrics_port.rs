@@ -1,4 +1,6 @@
-//! The HTTP server of the metrics port. An HTTP/1 connection serves a single request, and an HTTP/2 connection one at a time.
+//! The HTTP server of the metrics port. `api/http/metrics.rs` starts it and supplies the pages.
+//!
+//! An HTTP/1 connection serves a single request, and an HTTP/2 connection serves one request at a time.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +26,9 @@ const PORT_FILES: usize = 32;
 /// The maximum lifetime of a connection.
 const CONNECTION_TIME: Duration = Duration::from_secs(10);
 
-/// Serves the pages of `handler` until the task is dropped. `tenants` holds the rate limit of each client address.
+/// Serves the pages of `handler` until the task is dropped.
+///
+/// `tenants` is the node's admission control, which limits the rate of connections from each client address.
 pub(crate) async fn serve<F: Future<Output = Response> + Send + 'static>(
     listener: Bound,
     certificates: Option<Certificates>,

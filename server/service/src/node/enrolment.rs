@@ -1,4 +1,4 @@
-//! Gives a starting node its id, and registers ("enrols") it in the cluster.
+//! Gives a starting node its id, and registers ("enrols") it in the cluster. `Node::assemble` calls these steps.
 //!
 //! The cluster's *directory* is the Raft group that stores a record for each node and group. Each node keeps a local copy of those
 //! records. Enrolment ties a node id to the random id (incarnation) of one log, so that a wiped disk cannot reuse the node id.
@@ -22,12 +22,13 @@ use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
-/// How long a node with a seat and an empty disk waits for its id. A node whose id seems to be in use retries for the same time.
+/// How long a node with a seat and an empty disk waits for its id. A node whose id seems to be in use retries equally long.
 pub(super) const ID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a starting node waits for its enrolment, or for a current copy of the records. After a timeout, it serves anyway.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Converts the cluster's refusal into the error that ends the node's start.
 pub(super) fn refused(status: &Status) -> NodeError {
     NodeError::Enrolment(status.message().to_owned())
 }
@@ -68,7 +69,7 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
             NodeError::Enrolment(format!("the cluster's directory has given seat {seat} no id: start again when it has a leader"))
         })
     } else {
-        // A seat's first node id is the seat's own number.
+        // There is no cluster to ask, or the log belongs to another seat. A seat's first node id is the seat's own number.
         Ok(seat)
     }
 }
@@ -98,6 +99,8 @@ pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalReco
 
 /// Enrols the node if it has no groups yet, and updates its copy of the records. Each step has a short timeout.
 /// Fails if the node can never be enrolled.
+///
+/// `agent` is this node's client of the directory.
 pub(super) async fn enrol_and_sync(
     agent: &Agent,
     settings: &NodeSettings,

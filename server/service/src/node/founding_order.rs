@@ -3,8 +3,8 @@
 //! A node that runs with `--seat` knows only its machine's fixed number, and is called a *seat* here. It has no node id and no API
 //! until it is *enrolled*, which means registered in a cluster's directory (the Raft group that lists all nodes and groups).
 //!
-//! The command and the seat therefore communicate through files in the node's data directory. Such an order needs no credentials,
-//! and disappears with the disk.
+//! The command and the seat therefore communicate through files in the node's data directory. The command's request to create the
+//! cluster is the *order*. An order needs no credentials, and is lost if the disk is wiped or replaced.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of voters that the cluster's directory needs to survive the loss of a disk.
 const SAFE_VOTERS: usize = 3;
 
-/// The reason that is shown until a seat has read an order.
+/// The reason for waiting that the command shows until the seat has read the order.
 pub(super) const NO_RESPONSE: &str =
     "the seat has not responded to the order: is its process running?";
 
@@ -46,16 +46,15 @@ struct Notice {
     /// Why an order was not accepted.
     #[prost(string, tag = "1")]
     obstacle: String,
-    /// Whether `--join` names enough seats for [`SAFE_VOTERS`].
+    /// Whether `--join` names enough seats for the directory to grow to [`SAFE_VOTERS`] voters.
     #[prost(bool, tag = "2")]
     can_grow: bool,
 }
 
 /// Orders the seat in a data directory to create the cluster.
-/// Returns when that seat is enrolled, possibly by an existing cluster.
 ///
-/// The command then uses the rest of the timeout to wait until a new cluster's directory has enough voters. `on_wait` is called
-/// with each new reason for waiting.
+/// The call waits until that seat is enrolled, possibly by an existing cluster. If the cluster is new, the call uses the rest of the
+/// timeout to wait until the directory has enough voters. `on_wait` is called with each new reason for waiting.
 pub async fn order(
     data_dir: &Path,
     request: &InitRequest,
@@ -65,6 +64,7 @@ pub async fn order(
     // This dry run with placeholder ids only validates the request.
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
     let (files, started_at) = (SeatFiles(data_dir), Instant::now());
+    // `last_seen` is the last time at which the seat's file `WAITING` existed.
     let (mut has_written_order, mut can_grow, mut last_seen) = (false, false, started_at);
     let mut reported = String::new();
     let mut report = |reason: &str| {
@@ -102,6 +102,7 @@ pub async fn order(
             Some(notice) if started_at.elapsed() > timeout => break notice.obstacle,
             Some(notice) => {
                 (last_seen, can_grow) = (Instant::now(), notice.can_grow);
+                // `NO_RESPONSE` is normal at first, so it is reported only after a while.
                 if notice.obstacle != NO_RESPONSE || started_at.elapsed() > SEAT_TIMEOUT {
                     report(&notice.obstacle);
                 }
@@ -173,10 +174,12 @@ impl SeatFiles<'_> {
         self.write(ACCEPTED, request)
     }
 
+    /// Reads the accepted request, if there is one.
     pub fn accepted(self) -> Result<Option<InitRequest>, NodeError> {
         self.read(ACCEPTED)
     }
 
+    /// Removes all three files.
     pub fn clear(self) -> Result<(), NodeError> {
         [ACCEPTED, WAITING, ORDER]
             .into_iter()
@@ -187,6 +190,7 @@ impl SeatFiles<'_> {
         self.if_present(name, checked_file::read(&self.0.join(name)))
     }
 
+    /// Removes a file. Returns whether it existed.
     fn remove(self, name: &str) -> Result<bool, NodeError> {
         Ok(self
             .if_present(name, std::fs::remove_file(self.0.join(name)))?

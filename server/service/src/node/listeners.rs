@@ -1,4 +1,4 @@
-//! Opens the listeners of the API and of the metrics pages.
+//! Opens the listeners of the API and of the metrics pages for a starting node.
 //!
 //! A node can run in place of one etcd member (`EtcdMember`). It then listens on all the URLs that etcd's flags list.
 

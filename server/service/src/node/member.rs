@@ -1,6 +1,7 @@
 //! The lifecycle of a node that acts as an etcd member: how it enters its group, and how it learns that it was removed.
 //!
-//! Such a node has one Raft group, `EtcdMember::GROUP`, which corresponds to the etcd cluster.
+//! Such a node has one Raft group, `EtcdMember::GROUP`, which corresponds to the etcd cluster. The command `multiraft etcd`
+//! calls these functions.
 
 mod left_out;
 mod recovery;
@@ -45,7 +46,8 @@ pub enum Entry {
 
 /// Asks the node at a peer address for the group's members, before this node has an id. Returns that node's cluster id too.
 ///
-/// `guess` has the expected ids of the cluster and of this node. The inner error says why the peer has returned no members.
+/// `guess` has the expected ids of the cluster and of this node. The outer error means that this node's credentials are
+/// unusable. The inner error says why the peer has returned no members.
 pub async fn ask_for_members(
     peers: &PeerIdentity,
     member: &EtcdMember,
@@ -63,8 +65,9 @@ pub async fn ask_for_members(
     .await)
 }
 
-/// Returns this member's Raft address from its stored membership. Returns `None` if its settings name peer URLs to advertise, or
-/// no peer listeners.
+/// Returns this member's Raft address from its stored membership, so that the member can advertise that address.
+///
+/// Returns `None` if the settings name peer URLs to advertise, or if they name no peer listener.
 pub(super) fn stored_address(
     member: &EtcdMember,
     log: &LogDb,
@@ -98,7 +101,8 @@ impl Node {
     /// Creates the node's replica of the group.
     pub async fn enter(&self, entry: Entry) -> Result<(), Status> {
         let (host, group) = (&self.parts.host, EtcdMember::GROUP);
-        // With `--force-new-cluster`, a node refuses all peers at first. A new member has no former peers to keep out.
+        // With `--force-new-cluster`, a node refuses all peers at first, to keep its former peers out. A new member has no former
+        // peers, so the isolation ends here.
         self.parts.transport.end_isolation();
         match entry {
             Entry::Found(members) => {
@@ -118,6 +122,7 @@ impl Node {
         let Some(status) = self.parts.host.status(&[EtcdMember::GROUP]).await.pop() else {
             return Ok(());
         };
+        // A new voter joins as a learner, so the restart may have come before its promotion.
         let lacks_vote =
             status.member_role == Some(MemberRole::Learner) && self.was_added_as_voter();
         if status.is_joining || lacks_vote {
@@ -147,13 +152,12 @@ impl Node {
         joined.map_err(|error| convert::join_status(&error))
     }
 
-    /// Returns when the group has a quorum, and this member has caught up with it.
+    /// Waits until the group has a quorum, and this member has caught up with the group.
     pub async fn serving(&self) {
         let gate = &self.parts.gate;
-        // This waits until the member has caught up once.
         gate.startup_complete().await;
-        // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one. The
-        // argument `true` selects a serializable read barrier.
+        // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one.
+        // `barrier` returns the index that a read of the key must wait for. Its argument `true` selects a serializable read.
         let replaced = async {
             gate.replace_blank_key(gate.barrier(EtcdMember::GROUP, true).await?)
                 .await
@@ -165,7 +169,8 @@ impl Node {
 
     /// Logs each connection to a peer with etcd's message, until the future is dropped.
     ///
-    /// Scripts take the first such line as proof of membership, so the caller waits for [`Self::serving`] first.
+    /// Scripts that were written for etcd take the first such line as proof of membership, so the caller must wait for
+    /// [`Self::serving`] first.
     #[doc(hidden)]
     pub async fn log_connections(&self) {
         let mut previously_connected = BTreeSet::new();
@@ -187,7 +192,7 @@ impl Node {
         }
     }
 
-    /// Returns when this member was removed from the group.
+    /// Waits until this member has been removed from the group.
     pub async fn removed(&self) {
         // This signal fires every second while the group is out of service on this node. It is unrelated to etcd's alarms.
         let group_changed = self.parts.gate.alarm(EtcdMember::GROUP);

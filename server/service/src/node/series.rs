@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use super::NodeParts;
 use crate::telemetry::log_queue::LogQueue;
 
-/// The number of fsyncs, labelled by origin.
+/// The number of fsyncs, labelled by their origin: the Raft log, the key-value store or the snapshot files.
 #[derive(Debug)]
 struct Syncs([(&'static str, Counter); 3]);
 
@@ -44,6 +44,7 @@ pub(super) fn registry(node: &NodeParts, snapshots: &SnapshotDir, log_disk: &dyn
         ("snapshots", snapshots.sync_counter()),
     ]);
     prefixed.register("fsyncs", "Syncs of files and directories", syncs);
+    // `tenants` is the admission control.
     node.gate.tenants().register(prefixed);
     snapshots.metrics().register(prefixed);
     node.transport.metrics().register(prefixed);

@@ -1,6 +1,7 @@
-//! Opens the Raft log, the key-value store and the snapshot files.
+//! Opens the Raft log, the key-value store and the snapshot files of a starting node.
 //!
-//! An *account* tracks the free space of one volume (file system). Parts on the same volume share one account.
+//! An *account* tracks the free space of one volume (file system). The log, the store and the snapshots share one account if they
+//! are on the same volume.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -67,8 +68,8 @@ fn is_same_file_system(one: &Path, other: &Path) -> bool {
 
 /// Fails if the store has a group that the log does not know, because the log was lost or belongs to another node.
 ///
-/// The node can neither use nor delete such a state. A new group with that id would take over the keys, and skip its own first
-/// entries as applied. A deletion might destroy the last copy of the data.
+/// The node can neither use nor delete that group's state. A new group with that id would take over the keys, and would treat its own
+/// first entries as already applied. A deletion might destroy the last copy of the data.
 fn check_store_matches_log(machine: &KvMachine, log: &LogDb) -> Result<(), NodeError> {
     let groups = machine
         .groups()

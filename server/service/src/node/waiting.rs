@@ -10,7 +10,7 @@
 //! REQUEST ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
 //! ```
 //! `is_candidate` says that the node has an order. It is unrelated to Raft's candidates. The exchange only keeps two nodes from
-//! both creating a cluster. It is not authenticated, because a node never creates a cluster without an order.
+//! both creating a cluster. The exchange is not authenticated, because a node never creates a cluster without an order.
 //!
 //! The node contacts the addresses of `--join` and of `--join-any`. The second set matters if all nodes of `--join` have lost their
 //! disks: the cluster then still exists on other nodes. A name in `--join-any` that does not resolve is skipped.
@@ -52,7 +52,9 @@ const MAX_CONNECTIONS: usize = 64;
 
 const ADVICE: &str = "this seat waits for its id: a new cluster needs `multiraft cluster init --waiting-seat` at one seat, and one that has lost most disks needs `multiraft cluster recover` at a survivor";
 
-/// Waits for the node's id. The node id in `own` is the seat's number. Both ports are free again when this returns.
+/// Waits for the node's id. The Raft port and the metrics port are free again when this returns.
+///
+/// `own` is this node's transport configuration, with the seat's number in place of a node id.
 pub(super) async fn wait_for_id(
     settings: &NodeSettings,
     own: &multiraft_transport::Config,
@@ -87,7 +89,7 @@ pub(super) async fn wait_for_id(
     }
 }
 
-/// Asks the cluster for this seat's node id, until it gets one or is refused permanently.
+/// Asks the cluster for this seat's node id, until the cluster assigns an id or refuses permanently.
 async fn ask_for_id(
     own: &multiraft_transport::Config,
     settings: &NodeSettings,
@@ -132,15 +134,16 @@ async fn accept_order(
         let (join_count, join) = (settings.join.len(), contacts(settings).await);
         // `founding` decides from the responses of all addresses whether this node may create the cluster.
         match founding(seat, join_count, &join_all(join.iter().map(ask_seat)).await) {
-            // This node creates the cluster. `own` is the index of its own address.
-            Founding::Found(own) => {
+            // This node creates the cluster. `own_index` is the position of its own address in `join`.
+            Founding::Found(own_index) => {
                 if files.take_order()? {
-                    request.host.clone_from(&join[own].host);
+                    request.host.clone_from(&join[own_index].host);
                     return files.accept(&request);
                 }
             }
             // Another node with an order and a lower seat number creates the cluster, so this order is dropped.
             Founding::Yield => drop(files.take_order()?),
+            // The node at this address may belong to a cluster, or may create one. The next iteration asks again.
             Founding::Await(other) => files.explain(
                 settings,
                 &format!(
@@ -148,6 +151,7 @@ async fn accept_order(
                     join[other]
                 ),
             )?,
+            // `--join` lacks this node's address, so the other seats would never find the new cluster.
             Founding::Unlisted => files.explain(
                 settings,
                 "--join does not name this seat: run the command at a seat that it names",
@@ -207,7 +211,9 @@ async fn respond_to_probe(stream: TcpStream) -> io::Result<()> {
     served.await.map_err(io::Error::other)
 }
 
-/// Accepts and serves connections for ever. The errors of a connection are ignored, because they concern only its client.
+/// Accepts and serves connections for ever. Without a listener, the future stays pending.
+///
+/// The errors of a connection are ignored, because they concern only its client.
 async fn serve<F: Future<Output = io::Result<()>>>(
     listener: Option<Bound>,
     respond: impl Fn(TcpStream) -> F,

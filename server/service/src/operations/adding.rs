@@ -1,4 +1,4 @@
-//! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` takes the same steps as a client.
+//! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` performs the same steps on the client side.
 //!
 //! A running node is told to join: it catches up as a learner, and then gets the requested role. A node that has not started yet
 //! is *invited*: the group lists it as a learner until it starts.
@@ -21,7 +21,7 @@ use crate::groups::{Backend, convert};
 const ROLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a running node may take to identify itself.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of attempts, of about a minute each, in which a lagging new member can catch up and get its role.
+/// The maximum number of join attempts. Each gives a lagging new member about a minute to catch up and get its role.
 const MAX_ATTEMPTS: usize = 60;
 
 impl Operations {
@@ -53,6 +53,7 @@ impl Operations {
             tokio::time::sleep(ROLE_TIMEOUT).await;
             listed
         };
+        // The wait ends when the join is complete, or `ROLE_TIMEOUT` after the group has listed the node.
         tokio::select! {
             joined = &mut joining => {
                 let joined = joined.map_err(|error| Status::internal(error.to_string()))?;
@@ -96,6 +97,7 @@ impl Operations {
         address: &PeerAddress,
         role: Role,
     ) -> Result<NodeId, Status> {
+        // `Observer` is the API's name for a learner.
         let invitation = if role == Role::Observer {
             Invitation::Learner
         } else {
@@ -125,7 +127,9 @@ impl Operations {
     }
 }
 
-/// Whether a member was invited, and its node has never run. The membership has an incarnation only for a node that has run.
+/// Whether a member was invited, and its node has never run.
+///
+/// The membership records an incarnation (the random id of a data directory) only for a node that has run.
 pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
     Invitation::of(node.get()).is_some() && !membership.incarnations.contains_key(&node)
 }

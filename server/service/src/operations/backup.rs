@@ -4,7 +4,8 @@
 //! export  a consistent view ─ on a blocking thread ─▶ the file in parts, followed by its SHA-256
 //! import  parts ─▶ a temporary file ─ its hash is verified ─▶ a snapshot of the new group ─▶ the group
 //! ```
-//! Neither direction holds more than a few parts in memory. [`multiraft_kv::backup`] defines the file's contents.
+//! A *transfer* is an export or an import. It holds only a few parts of the file in memory.
+//! [`multiraft_kv::backup`] defines the file's contents.
 
 mod upload;
 
@@ -40,7 +41,7 @@ use crate::methods::ETCD_VERSION;
 const PART_BYTES: usize = 256 << 10;
 /// The maximum number of parts that are queued for one transfer.
 const PARTS_QUEUED: usize = 8;
-/// A client that sends or reads nothing for this time counts as gone.
+/// A transfer is aborted if its client sends or reads nothing for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The minimum average rate of a transfer after the first [`STALL_TIMEOUT`], in bytes per second.
 /// A client that moved one part a minute would otherwise hold its permit for days.
@@ -68,8 +69,9 @@ pub(crate) struct Export {
 impl Operations {
     /// Makes the continuous backup upload these groups to its bucket now, without waiting for its next interval.
     pub async fn back_up(&self, request: BackUpRequest) -> Result<BackUpResponse, Status> {
-        // This fails if the node is not enrolled in a cluster.
+        // This call fails unless the node is registered in a cluster's directory (the Raft group that lists all nodes and groups).
         self.agent.cluster()?;
+        // The shipper is the uploader of the continuous backup.
         let Some(shipper) = &self.shipper else {
             return Err(Status::failed_precondition(
                 "the node has no bucket: start it with --backup-url",
@@ -81,7 +83,8 @@ impl Operations {
     /// Exports a group. With `may_be_stale`, the export also works without a quorum, but may then lack acknowledged writes.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
         let status = self.group(group).await?;
-        // A replica that has stopped but kept its state may hold the last copy of some writes, so it can still be exported.
+        // A `Withdrawal` is the reason why a replica has stopped but kept its state. Such a replica may hold the last copy of some
+        // writes, so it can still be exported.
         let reason = status.failure.as_ref().and_then(Withdrawal::of);
         // `Uncounted` is the exception: that replica's data directory was wiped or replaced.
         let has_stopped = reason.is_some_and(|it| it != Withdrawal::Uncounted);
@@ -114,14 +117,15 @@ impl Operations {
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
+            // Corrupt data is also reported to the engine.
             let unreadable = |is_damage: bool, text: String| {
                 if is_damage {
                     host.report_damage(group, text.clone());
                 }
                 Status::unavailable(text)
             };
-            let is_wanted = || !sender.is_closed();
-            let backup = host.machine().backup(group, needed, &is_wanted);
+            let is_client_connected = || !sender.is_closed();
+            let backup = host.machine().backup(group, needed, &is_client_connected);
             let exported = backup
                 .map_err(|error| unreadable(error.is_damage(), error.to_string()))
                 .and_then(|backup| {
@@ -139,6 +143,7 @@ impl Operations {
         Ok(ReceiverStream::new(receiver))
     }
 
+    /// Takes the two permits of a transfer. Fails if the group or the node has reached its limit on concurrent transfers.
     fn acquire_permits(&self, group: GroupId) -> Result<BackupPermit, Status> {
         let limit_error = |count, whose| {
             Status::resource_exhausted(format!(
@@ -154,6 +159,7 @@ impl Operations {
         Ok((permit, group_permit))
     }
 
+    /// Takes the permit that keeps two imports of one group from running concurrently.
     fn acquire_import_permit(&self, group: GroupId) -> Result<OwnedSemaphorePermit, Status> {
         self.imports.try_take(group).ok_or_else(|| {
             Status::aborted(format!(
@@ -168,6 +174,7 @@ impl Operations {
         mut parts: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
         let first = next_request(&mut parts).await?.unwrap_or_default();
+        // The group to start is in the first request, or in the second if the first has only options.
         let part = match (first.part, &first.options) {
             (None, Some(_)) => next_request(&mut parts)
                 .await?
@@ -219,9 +226,10 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
-        // `may_be_full` lets the data exceed the quota. This is allowed if the import replaces a tenant's existing group.
+        // `may_be_full` lets the data exceed the quota. This is allowed if the import replaces an existing group.
         let may_be_full = self.agent.awaits_import(group);
         if !may_be_full {
+            // The cluster's records must allow a new group with this id.
             self.agent.check_new(group)?;
         }
         tracing::info!(target: "audit", call = "Import", group = group.0);
@@ -237,6 +245,7 @@ impl Operations {
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),
             may_be_full,
+            // The import can raise the group's revision, as etcd's `--bump-revision` does.
             bump: Bump {
                 amount: options.bump_revision,
                 least: options.least_revision,

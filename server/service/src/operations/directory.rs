@@ -1,4 +1,6 @@
-//! Reads and changes the records of the directory, the group that lists the cluster's nodes and groups.
+//! Reads and changes the records of the directory, the Raft group that lists the cluster's nodes and groups.
+//!
+//! The gRPC service in `api/directory.rs` calls these operations. `self.agent` is this node's client of the directory.
 
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{
@@ -48,6 +50,8 @@ impl Operations {
             }
             (found, _) => found.cloned(),
         };
+        // A deleted group keeps its data for a while, and is then purged. Both kinds are listed only on request.
+        // The directory's own group is never listed.
         let is_listed = |group: &&GroupRecord| {
             let is_wanted = match group.state() {
                 group_record::State::Deleted => request.with_deleted,

@@ -2,12 +2,12 @@
 //!
 //! A bootstrap has four steps:
 //! 1. The id is checked against the node's copy of the directory (the group that lists all groups), if it has one.
-//! 2. The host writes the group's description to the log, and starts the replica on its shard.
-//! 3. A group that exists with other addresses is corrected through its log (`readdress.rs`).
+//! 2. The engine's `Host` writes the group's initial members to the log, and starts the replica on a shard (an engine thread).
+//! 3. If the group already exists with other member addresses, a log entry corrects the addresses (`readdress.rs`).
 //! 4. A node that belongs to a directory registers a new group there. It discards the replica if other nodes took the id first.
 //!
 //! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The steward, the task that reconciles the
-//! node's replicas with the directory, registers them later.
+//! node's replicas with the directory, registers those groups later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +43,7 @@ pub(crate) enum BootstrapMode {
 pub(crate) struct Lifecycle {
     pub host: Arc<Host<KvMachine>>,
     pub events: Arc<EventHub>,
-    /// `None`: the host takes no part in a directory, and corrects no addresses.
+    /// `None` if there is only a host. No group is then registered in a directory, and no addresses are corrected.
     pub operations: Option<Arc<Operations>>,
 }
 
@@ -63,13 +63,13 @@ impl Lifecycle {
         Some(&self.operations.as_ref()?.agent)
     }
 
-    /// Starts groups with their initial members.
+    /// Starts groups with their initial members. Returns the groups that have failed.
     pub async fn bootstrap(&self, mut groups: Groups, mode: BootstrapMode) -> Refusals {
         let check =
             |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
         let rejected_ids: Refusals = groups.iter().filter_map(check).collect();
         groups.retain(|(group, _)| rejected_ids.iter().all(|(other, _)| other != group));
-        // A group without a known term has no local replica yet.
+        // Only a group that had no local replica before this call is registered in the directory below.
         let is_new = |(group, _): &(GroupId, _)| !self.events.has_replica(*group);
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
         let failed = self.host.bootstrap_all(groups.clone()).await;
@@ -117,6 +117,7 @@ impl Lifecycle {
         joined.map_err(|error| convert::join_status(&error))
     }
 
+    /// Joins several groups, as `join` does. Returns the groups that have failed.
     pub async fn join_all(&self, groups: Groups, timeout: Duration) -> Result<Refusals, Status> {
         if let Some(agent) = self.agent() {
             for (group, membership) in &groups {
@@ -142,12 +143,12 @@ impl Lifecycle {
         }
     }
 
-    /// Removes this node from a group. The last member also deletes the group's record.
+    /// Removes this node from a group. The last member also deletes the group's record in the directory.
     pub async fn leave(&self, group: GroupId, timeout: Duration) -> Result<(), Status> {
         let members = (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
-        // A replica whose log conflicts with those of its peers leaves without a membership change. It skips the directory, which
-        // its node may be unable to reach.
+        // A replica whose log conflicts with those of its peers leaves without a membership change. The directory is then not
+        // contacted, because this node may be unable to reach it.
         let changes_membership = members.is_some() && !self.events.is_in_conflict(group);
         if let Some(agent) = self.agent().filter(|_| changes_membership) {
             // Pinning stops the directory from choosing the group's members.

@@ -1,4 +1,6 @@
-//! Maintenance on demand: snapshots, log compaction and leadership transfers.
+//! Performs maintenance at an operator's request: snapshots, log compaction and leadership transfers.
+//!
+//! A *witness* is a member that votes, but stores no data.
 
 use multiraft_engine::host::HandedOver;
 use multiraft_engine::raft::membership::MemberRole;
@@ -14,7 +16,6 @@ impl Operations {
     /// Takes a snapshot of the group's applied state, unless the last snapshot covers it.
     pub async fn take_snapshot(&self, group: GroupId) -> Result<GroupStatus, Status> {
         let status = self.group(group).await?;
-        // A witness is a voter that stores no data.
         if status.member_role == Some(MemberRole::Witness) {
             return Err(Status::failed_precondition(format!(
                 "node {} is a witness of group {group}: it has no state to make a snapshot of",

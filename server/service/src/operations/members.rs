@@ -1,7 +1,7 @@
 //! Changes a group's membership at an operator's request, and recovers a group that has lost its quorum.
 //!
-//! A *witness* is a member that votes, but stores no data. In a managed cluster, the *directory* (the metadata group) keeps a
-//! record of each group. `self.agent` is this node's link to the directory.
+//! A *witness* is a member that votes, but stores no data. A cluster may have a *directory*, a Raft group that keeps a record of
+//! each group. `self.agent` is this node's client of the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
@@ -68,6 +68,7 @@ impl Operations {
         self.change(group, change, is_learner).await
     }
 
+    /// Removes a member, and returns the remaining members.
     pub async fn remove(&self, group: GroupId, node: NodeId) -> Result<Vec<MemberConfig>, Status> {
         if self.role(group, node).await?.is_some() {
             self.prepare_to_lose_vote(group, node).await?;
@@ -77,7 +78,7 @@ impl Operations {
         self.change(group, change, is_gone).await
     }
 
-    /// Changes a member's Raft address.
+    /// Changes a member's Raft address, and returns the new members.
     pub async fn relocate(
         &self,
         group: GroupId,
@@ -138,7 +139,7 @@ impl Operations {
         if status.leader != Some(node) {
             return Ok(());
         }
-        // Connected voters are preferred. A dead one would not take over, and clients would wait for the transfer.
+        // Connected voters are preferred. A voter that is down would not take over, and clients would wait for the transfer.
         let mut reachable = self.node.events.connected();
         reachable.push(self.node.about.node);
         let reachable_successors: Vec<NodeId> = successors
@@ -168,6 +169,7 @@ impl Operations {
             .await
     }
 
+    /// Like `change`, but `on_refusal` decides whether repeated refusals by the leader end the call.
     async fn try_change(
         &self,
         group: GroupId,
@@ -185,7 +187,7 @@ impl Operations {
                 if let (OnRefusal::Fail(message), MAX_REFUSALS) = (on_refusal, refusals) {
                     return Err(Status::failed_precondition(message));
                 }
-                // The group is pinned to its members first. Otherwise the cluster's automatic placement would undo this change.
+                // Pinning stops the directory from choosing the group's members. The directory would otherwise undo this change.
                 self.agent.pin(group).await?;
                 let wanted = ConfChange {
                     expected: Some(membership.index),
@@ -231,6 +233,7 @@ impl Operations {
         };
         let node = self.node.about.node;
         let replica = self.group(group).await?;
+        // This check refuses the directory's own group, a replica that an earlier recovery has left out, and a needless recovery.
         check_survivor(
             &self.node.gate.backend().catalog(),
             node,
@@ -273,7 +276,8 @@ fn single_change(change: Change) -> ConfChange {
     ConfChange::new(Transition::Auto, vec![change])
 }
 
-/// Returns the successor with the highest match index. Only the leader knows those indexes, so any other node picks the first.
+/// Returns the successor with the highest match index. Only the leader knows those indexes, so any other node picks the
+/// first successor.
 pub(super) fn best_successor(status: &GroupStatus, successors: &[NodeId]) -> Option<NodeId> {
     let matched = |id: &NodeId| {
         let follower = status.followers.iter().find(|f| f.node == *id);

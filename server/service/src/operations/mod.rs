@@ -34,7 +34,8 @@ use crate::groups::NodeParts;
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two polls of a group's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The number of polls after which a request is repeated. A leader abandons a leadership transfer after an election timeout.
+/// The number of polls after which a request is repeated. A repeat is needed because, for example, a leader abandons a leadership
+/// transfer after an election timeout.
 const POLLS_PER_REQUEST: u32 = 50;
 
 /// The operations of a running node. Its services share one value.
@@ -54,7 +55,7 @@ impl Operations {
         let backup = node.gate.settings().backup.clone().zip(bucket);
         let shipper = backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket));
         Arc::new(Self {
-            // The agent uses the shipper to look up in the backup which group ids were already assigned.
+            // The agent asks the shipper which group ids the backup contains, because those ids are already assigned.
             agent: Agent::new(node.clone(), shipper.clone().map(|it| it as _)),
             shipper,
             node,

@@ -1,4 +1,4 @@
-//! Sets the name of a group.
+//! Sets the name of a group, for the admin API. Clients can select a group by its name instead of its id.
 
 use multiraft_kv::command::{self, encode_command};
 use multiraft_kv::{Refusal, Response};
@@ -15,7 +15,7 @@ impl Operations {
     /// Names a group through its log, so that each member stores the name with the group's state.
     /// If the cluster has a directory (the group that lists all groups), the group's record there is updated first.
     ///
-    /// `replaces` is the name that the caller expects the group to have now. It guards against a concurrent rename.
+    /// `request.replaces` is the name that the caller expects the group to have now. It guards against a concurrent rename.
     pub async fn name(&self, request: NameGroupRequest) -> Result<(), Status> {
         let group = convert::group_id(request.group_id)?;
         let NameGroupRequest { name, replaces, .. } = request;
@@ -23,6 +23,7 @@ impl Operations {
         // An enrolled node belongs to a cluster with a directory.
         if self.agent.is_enrolled() {
             let recorded = (backend.catalog().group(group.0)).map(|record| record.name.clone());
+            // A record that already has the new name is accepted, so that an interrupted call can be repeated.
             if recorded.is_some_and(|recorded| recorded != replaces && recorded != name) {
                 return Err(refused(Refusal::Renamed));
             }
@@ -33,7 +34,8 @@ impl Operations {
             self.agent.update_local(group, request).await?;
         }
         let mut groups_with_name = self.node.host.machine().groups_named(&name);
-        groups_with_name.retain(|_| !self.agent.is_enrolled()); // the directory has already checked the name
+        // An enrolled node skips the local check for a duplicate name, because the directory has already checked the name.
+        groups_with_name.retain(|_| !self.agent.is_enrolled());
         if let Some(other) = groups_with_name.into_iter().find(|other| *other != group) {
             return Err(Status::already_exists(format!(
                 "group {other} is called {name} already: clients would not know which one they mean"

@@ -1,4 +1,4 @@
-//! Sets the dedicated client port of a group.
+//! Sets the dedicated client port of a group, for the admin API. Clients that connect to such a port reach that group.
 
 use multiraft_kv::command::OptionChange;
 use multiraft_proto::admin::SetGroupPortRequest;
@@ -20,7 +20,7 @@ impl Operations {
         let port = u16::try_from(request.port).map_err(|_| {
             Status::invalid_argument(format!("port {} is outside 1..=65535", request.port))
         })?;
-        // A linearizable read barrier (`false` means not serializable) brings the local replica up to date.
+        // `barrier` waits as a linearizable read does (`false` means not serializable), so the local replica is up to date.
         self.node.gate.barrier(group, false).await?;
         let ports = self.node.gate.backend().ports();
         if ports.get(&group).copied().unwrap_or(0) == port {

@@ -1,4 +1,4 @@
-//! Corrects the addresses of a group's members when `Bootstrap` is repeated with new ones.
+//! Corrects the addresses of a group's members when a caller repeats `Bootstrap`, the call that creates a group, with new addresses.
 //!
 //! The correction is an entry of the group's log. Recreating the replica would not be safe:
 //! 1. the first corrected node connects to the others, and the group elects a leader;
@@ -38,7 +38,7 @@ impl Operations {
             .filter(|(node, member)| current.members.get(node) != Some(member))
             .map(|(node, member)| (*node, member.address.clone()))
             .collect();
-        // An old call that is repeated after a node has moved must not bring the old address back.
+        // Each node must respond at its new address. Otherwise an outdated call could restore the former address of a moved node.
         for (&node, address) in &addresses {
             if !self.responds_at(node, address).await {
                 return Err(Status::already_exists(format!(

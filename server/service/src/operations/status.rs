@@ -1,4 +1,4 @@
-//! Reports the status of a node and its groups.
+//! Builds the status of a node and its groups, for the admin API's `Status` call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::groups::{Backend, convert};
 const REVISION_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Operations {
-    /// Returns the group with this name. If the group has left this node, the error carries its id.
+    /// Returns the group with this name. If this node has left the group, the error carries the group's id.
     fn group_named(&self, name: String) -> Result<GroupId, Status> {
         let former_group = self.node.host.machine().group_once_named(&name);
         let found = self.node.gate.find(GroupRef::Name(name));
@@ -45,6 +45,7 @@ impl Operations {
             let refusal = Status::not_found(format!("group {missing} is not on this node"));
             return Err(with_group_id(*missing, refusal));
         }
+        // The revision is reported only if the request names a single group.
         let revision = match wanted[..] {
             [group] => self.revision(group).await,
             _ => None,
@@ -61,10 +62,12 @@ impl Operations {
                 name.unwrap_or_default(),
             );
             api_status.revision = revision.unwrap_or(0);
+            // A witness votes but stores no data, so it has no size and no quota.
             if api_status.role() != Role::Witness {
                 api_status.size_bytes = Some(self.node.host.machine().bytes_now(group.group));
                 api_status.quota_bytes = Some(self.node.gate.backend().group_quota(group.group));
             }
+            // A group may have a dedicated client port. The status gives its address, or the reason why it could not be opened.
             if let Some(&port) = ports.get(&group.group) {
                 api_status.port = port.into();
                 match self.node.gate.backend().port_state(group.group, port) {

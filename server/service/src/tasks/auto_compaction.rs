@@ -55,6 +55,7 @@ impl RevisionSamples {
                 if self.samples.back().is_none_or(|last| last.1 != revision) {
                     self.samples.push_back((now, revision));
                 }
+                // The newest sample that is at least one retention period old gives the revision. Older samples are dropped.
                 let is_old = |sample: &(Instant, i64)| now - sample.0 >= kept;
                 while self.samples.get(1).is_some_and(is_old) {
                     self.samples.pop_front();
@@ -67,7 +68,7 @@ impl RevisionSamples {
     }
 }
 
-/// Compacts the groups that this node leads. Never returns.
+/// Compacts the groups that this node leads. Never returns. `gate` gives access to each group's log and state.
 pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
     compact_by_policy(gate, Some(retention)).await;
 }
@@ -107,7 +108,8 @@ async fn compaction_loop<B: Backend>(
     loop {
         tokio::time::sleep(pause.min(POLICY_PERIOD)).await;
         pause = default.map_or(POLICY_PERIOD, &period);
-        // Without a default, only the cluster's records can set a retention. A node that is not enrolled has no records.
+        // Without a default, only the cluster's records can set a retention. Only a node that is registered
+        // ("enrolled") in a cluster has such records.
         if default.is_none() && !backend.records().is_enrolled() {
             continue;
         }
@@ -122,6 +124,7 @@ async fn compaction_loop<B: Backend>(
             };
             pause = pause.min(period(retention));
             let group_samples = groups.entry(group).or_default();
+            // The group is skipped until its next sample is due, unless its retention has changed.
             if group_samples
                 .last
                 .is_some_and(|(kept, at)| kept == retention && now - at < period(retention))
@@ -153,6 +156,7 @@ async fn compact_group<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) ->
     let compacted = gate.propose::<CompactionResponse>(group, &Credentials::None, request);
     match compacted.await {
         Ok(_) => tracing::debug!(%group, first, "older revisions are forgotten"),
+        // The group is already compacted up to this revision.
         Err(status) if has_cause(&status, &Refusal::Compacted) => {}
         Err(status) => {
             tracing::debug!(%group, %status, "history is not compacted yet");

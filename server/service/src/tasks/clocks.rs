@@ -1,5 +1,5 @@
 //! Polls the clocks of some peers, so that a majority can correct a wrong local clock. The result is the
-//! [agreed time](multiraft_kv::clock).
+//! [agreed time](multiraft_kv::clock), with which the node checks the expiry of tokens and certificates.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,7 +37,9 @@ struct Peer {
     reading: Option<Reading>,
 }
 
-/// Returns the response to a peer's poll. It has the local time, because the agreed time would give one clock several votes.
+/// Returns the response to a peer's poll. The response has the local time.
+///
+/// The agreed time may come from another node's clock, so reporting it would give that clock several votes.
 pub fn own() -> Clock {
     Clock {
         micros: clock::local().as_micros().try_into().ok(),
@@ -61,7 +63,8 @@ async fn poll_forever(node: NodeParts, first_round: oneshot::Sender<()>) {
     }
 }
 
-/// Reads the clocks of the chosen peers whose last reading is missing, old or different, and updates the agreed time.
+/// Reads the clocks of the chosen peers whose last reading is missing, is old or disagrees with the local clock.
+/// Then updates the agreed time.
 async fn poll_peers(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
     let connected = &node.events.connected();
     let requests = choose_peers(node, connected)

@@ -1,11 +1,11 @@
-//! Detects replicas whose data has diverged, by comparing the digests of each group's members.
+//! Detects replicas whose data has diverged, by comparing the digests (checksums of the whole state) of each group's members.
 //!
 //! A *comparison* runs through the group's log: one member proposes a `Check` entry, and the members report their digests in
 //! further `Check` entries. [`compare`] evaluates them. A member whose digest differs from the majority's raises the CORRUPT alarm.
-//! It then refuses clients until an operator makes it join the group again.
+//! That member then refuses clients until an operator makes it join the group again.
 //!
 //! The leader begins one comparison per period if the group has changed. Any member also begins one after it has loaded the group
-//! from disk. An idle group gets no further entries, and stays quiesced.
+//! from disk. An idle group gets no further entries, so it stays quiesced (sends no heartbeats).
 //!
 //! The period is divided into phases, and a group's id selects its phase, so the groups of a node do not all compare at once.
 //!
@@ -32,7 +32,7 @@ use crate::groups::gate::Gate;
 const PHASES: u32 = 20;
 /// The shortest phase, whatever the period.
 const MIN_PHASE: Duration = Duration::from_millis(10);
-/// How long a comparison waits for absent members, if the connected ones differ and have no majority.
+/// How long a comparison waits for disconnected members, if the digests of the connected members differ and none has a majority.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Takes part in the comparisons of this node's groups. Never returns.
@@ -71,7 +71,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
 struct Checker<B> {
     gate: Gate<B>,
     comparisons: Comparisons,
-    /// The groups that applied a `Check` entry before this task started, so that nothing evaluated it. They are compared again.
+    /// The groups that applied a `Check` entry before this task started. Nothing evaluated that entry, so they are compared again.
     /// Otherwise a diverged replica of an idle group would go unnoticed.
     missed: BTreeSet<GroupId>,
     /// The proposals in flight. They run as tasks, so a group without a quorum does not delay the comparisons of the others.
@@ -86,13 +86,14 @@ impl<B: Backend> Checker<B> {
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
         }
-        // `note` records the entry, and returns the range of history that this member still has to hash, if any.
+        // `note` records the entry. A comparison that an earlier release has begun covers a range of revisions instead of digests.
+        // `note` returns that range if this member still has to hash it, and `found` records the hash.
         if let Some(part) = self.comparisons.note(&applied) {
             // `ask` runs the query on a thread that may block.
             let hashed = self.gate.ask(group, move |m| m.hash_of(group, part));
             match hashed.await {
                 Ok(Some(hash)) => self.comparisons.found(group, hash),
-                Ok(None) => return, // compacted meanwhile
+                Ok(None) => return, // the range was compacted meanwhile
                 Err(status) => {
                     tracing::debug!(%group, %status, "nothing to compare with the other members");
                     return;
@@ -136,8 +137,8 @@ impl<B: Backend> Checker<B> {
 
     /// Begins a comparison for each group of this phase that is due, and that this node leads or has just loaded.
     ///
-    /// A leader with the CORRUPT alarm also transfers its leadership, in any phase. Such a leader neither expires leases nor sends
-    /// snapshots.
+    /// A leader with the CORRUPT alarm also transfers its leadership, in any phase, because such a leader neither expires leases nor
+    /// sends snapshots.
     async fn begin_due_comparisons(&mut self, phase: u32) {
         let backend = Arc::clone(self.gate.backend());
         let machine = backend.machine();
@@ -155,13 +156,14 @@ impl<B: Backend> Checker<B> {
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
         for group in due_groups {
             let leads = led.contains(&group);
-            // A replica is unverified if it was not compared since this node loaded it. Only this node knows that.
+            // A follower begins a comparison only if it has missed one, or if its replica is unverified (not compared since this node
+            // loaded it). The leader knows neither fact.
             if !leads && !machine.is_unverified(group) && !self.missed.contains(&group) {
                 continue;
             }
             let alarmed = self.alarmed(group).await.unwrap_or_default();
             if leads && machine.is_corrupt(group) {
-                // The new leader must not be one of the alarmed members.
+                // `hand_over` transfers the leadership to a member that does not have the alarm.
                 backend.hand_over(group, &alarmed);
             }
             if is_in_phase(&group) {
@@ -205,7 +207,7 @@ impl<B: Backend> Checker<B> {
         self.propose(group, Request::Alarm(alarm));
     }
 
-    /// Proposes a request in the background. The next comparison repeats a failed one.
+    /// Proposes a request in the background. If the proposal fails, the next comparison repeats it.
     fn propose(&mut self, group: GroupId, request: Request) {
         let command = match encode_command(request) {
             Ok(command) => command,

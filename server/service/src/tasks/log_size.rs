@@ -1,4 +1,4 @@
-//! Bounds the size of the log that all groups share.
+//! A background task that bounds the size of the write-ahead log that all groups of a node share.
 //!
 //! The engine compacts each group's log at a per-group threshold, so the total would grow with the number of groups. This task
 //! shortens the largest logs while their sum exceeds the node's limit. Entries that only lagging peers need do not count, because
@@ -40,20 +40,20 @@ struct ReplicaSize {
     entries: u64,
     log_bytes: u64,
     state_bytes: u64,
-    /// Whether this is the group's only voter with data. It must then write a snapshot of its whole state to shorten its log.
+    /// Whether this replica is the group's only voter with data. It must then write a snapshot of its whole state to shorten its log.
     is_only_data_voter: bool,
 }
 
 /// Chooses the logs to shorten.
 struct Planner {
     threshold_bytes: u64,
-    /// The largest state of each group since its log was last emptied.
+    /// The largest state size of each group since its log was last emptied, in bytes.
     peaks: BTreeMap<GroupId, u64>,
 }
 
 impl Planner {
     /// Returns the groups to shorten, each with the number of entries to keep.
-    /// `free_bytes` is the free space that puts may still use.
+    /// `free_bytes` is the disk space that clients' puts may still use.
     fn plan(&mut self, mut sizes: Vec<ReplicaSize>, free_bytes: u64) -> Vec<(GroupId, u64)> {
         let is_disk_full = free_bytes == 0;
         // Entries take up to twice their size on disk, so the logs get at most half of the free space.
@@ -68,6 +68,7 @@ impl Planner {
                 .map_or(0, |peak| *peak)
                 .max(size.state_bytes);
             let has_shrunk = size.state_bytes + size.state_bytes.max(MIN_SHRINKAGE_BYTES) <= peak;
+            // An only voter shortens its log only if the log is large enough to justify a snapshot of the whole state.
             let is_worth_shortening =
                 !size.is_only_data_voter || is_worth_saving(size.log_bytes, size.state_bytes);
             let is_emptied =
@@ -97,7 +98,7 @@ pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
     volume.limit(setting_bytes, DEFAULT_THRESHOLD_BYTES)
 }
 
-/// Shortens logs periodically. Never returns.
+/// Shortens logs periodically. Never returns. `setting_bytes` is the configured per-group threshold.
 pub(crate) async fn bound(
     host: Arc<Host<KvMachine>>,
     log: Arc<LogDb>,
@@ -127,6 +128,7 @@ pub(crate) async fn bound(
             }),
         };
         let sizes = log.sizes().into_iter().map(size).collect();
+        // Puts need free space for both the log and the store, so the smaller of the two amounts counts.
         let free_bytes = log.account().room(Priority::Puts);
         for (group, kept) in planner.plan(sizes, free_bytes.min(host.machine().room_to_grow())) {
             host.shorten_log(group, kept);
@@ -150,8 +152,8 @@ mod tests {
         }
     }
 
-    fn plan(planner: &mut Planner, sizes: &[ReplicaSize], room_mib: u64) -> Vec<(u32, u64)> {
-        let plan = planner.plan(sizes.to_vec(), room_mib * MIB).into_iter();
+    fn plan(planner: &mut Planner, sizes: &[ReplicaSize], free_mib: u64) -> Vec<(u32, u64)> {
+        let plan = planner.plan(sizes.to_vec(), free_mib * MIB).into_iter();
         plan.map(|(group, kept)| (group.0, kept)).collect()
     }
 

@@ -24,6 +24,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of groups that one log line names.
 const MAX_NAMED: usize = 8;
 
+/// Returns the node's current memory figures. `index_bytes` is the total size of the groups' indexes.
 fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
     Memory {
         limit_bytes: limit.bytes.unwrap_or(u64::MAX),
@@ -47,7 +48,7 @@ pub(crate) async fn watch(node: NodeParts) {
     loop {
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
-        // `own` is the verdict about this node's memory, as opposed to the verdicts that peers have sent.
+        // A verdict is a decision of the policy. `own` returns the last verdict about this node's memory, as opposed to a peer's.
         let previous = admission.growth.own().clone();
         // `verdict.stops` lists the groups that must not grow. `verdict.warning` names the largest group if memory is running out.
         let verdict = policy::decide(memory, &groups, &previous);
@@ -55,7 +56,7 @@ pub(crate) async fn watch(node: NodeParts) {
         // The peers are told, so that they also refuse new data for those groups.
         notifier.send(&node, &verdict.stops);
         admission.growth.set_own(verdict);
-        // A peer's request to stop groups expires unless the peer repeats it.
+        // A peer's request to stop the growth of groups expires unless the peer repeats it.
         for peer in admission.growth.expire(Instant::now()) {
             log_stops(peer, &Stops::new());
         }
@@ -70,6 +71,7 @@ pub(crate) async fn watch(node: NodeParts) {
     }
 }
 
+/// Logs the start or the end of a memory warning, and any change in the set of groups that must not grow.
 fn log_change(node: NodeId, memory: Memory, previous: &Verdict, current: &Verdict) {
     match (previous.warning, current.warning) {
         (None, Some(largest)) => tracing::warn!(

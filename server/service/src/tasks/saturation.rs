@@ -18,13 +18,13 @@ const SATURATED: f64 = 0.8;
 /// The machine's load is considered only if this node uses at least this share of its processors. Below that share, other
 /// programs cause the load, and throttling this node would not help.
 const MIN_OWN_SHARE: f64 = 0.1;
-/// The disk counts as fully used when the log spends this share of the time on large writes. It is below 1, because the store
-/// writes the same bytes again.
+/// The disk counts as fully used when the Raft log spends this share of the time on large writes. The share is below 1, because the
+/// key-value store writes the same bytes again.
 const FULL_LOG_SHARE: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
 
-/// Counters at one moment.
+/// The cumulative busy times of the shared resources at one moment.
 struct Sample {
     at: Instant,
     /// The CPU time of this process.
@@ -72,7 +72,7 @@ impl Sample {
     }
 }
 
-/// Returns a function that tells whether a resource was saturated since its previous call.
+/// Returns a function that tells whether any resource was saturated since the previous call of that function.
 pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> bool + use<> {
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let quota = CpuLimit::read();

@@ -1,6 +1,7 @@
-//! Runs the store's scrub, which is a background check of all its files.
+//! Runs the scrub, a background check of all files of the key-value store.
 //!
-//! Each replica with corrupt files is reported to the engine, which then replaces ("refills") the replica's state.
+//! Each replica with corrupt files is reported to the engine, which then replaces ("refills") the replica's state with a snapshot
+//! from the group's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ pub(crate) async fn run<B: Backend>(backend: Arc<B>, interval: Duration) {
     let can_refill = |group| backend.has_leader(group) && backend.check_local(group).is_ok();
     loop {
         tokio::time::sleep(PERIOD).await;
-        for (group, what) in backend.machine().take_damage(can_refill) {
-            backend.report_damage(group, what);
+        for (group, description) in backend.machine().take_damage(can_refill) {
+            backend.report_damage(group, description);
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Logs when snapshots begin to wait for disk space, and when that ends. One line covers all groups.
+//! A background task that logs when Raft snapshots begin to wait for free disk space, and when no snapshot waits any more.
+//!
+//! One log line covers all groups of the node.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Counts gRPC calls and their status codes, in the series that etcd's dashboards expect.
 //!
-//! A method's series appear with its first call.
+//! The dispatcher (`net/dispatch.rs`) reports each call here. The Prometheus series of a method appear only after its first call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ impl CallMetrics {
 pub struct Call {
     method: Arc<MethodLabels>,
     is_stream: bool,
-    /// The counters of the node, and those of the call's group.
+    /// The counters of the node, and those of the Raft group that the call addresses, if any.
     counts: [Option<Arc<CallCounts>>; 2],
     started_at: Instant,
     /// The status code that is counted when the call is dropped.
@@ -91,6 +91,7 @@ pub struct Call {
 }
 
 impl Call {
+    /// Ends the call. Dropping `self` counts it with this code.
     fn end(mut self, code: Code) {
         self.code = code;
     }
@@ -124,7 +125,8 @@ pub(crate) fn code_in(headers: &HeaderMap) -> Option<Code> {
     Some(Code::from_bytes(code.as_bytes()))
 }
 
-/// Wraps a response body so that `end` is called with its final status. If the client disconnects first, `end` is only dropped.
+/// Wraps a response body so that `end` is called with its final status. If the client disconnects first, `end` is dropped
+/// without being called.
 pub(crate) fn on_end(body: Body, end: impl FnOnce(Code) + Send + 'static) -> Body {
     let mut end = Some(end);
     Body::new(body.inspect_frame(move |frame| {

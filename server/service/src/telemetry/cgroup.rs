@@ -1,6 +1,6 @@
-//! Reads the memory and CPU limits that cgroups of version 1 or 2 impose on this process.
+//! Reads the memory and CPU limits that cgroups of version 1 or 2 impose on this process. The memory and saturation tasks use them.
 //!
-//! The limit of each visible ancestor cgroup applies too, and the usage of that ancestor's other members counts against it.
+//! The limit of each visible ancestor cgroup applies too, and the other processes in that ancestor count against its limit.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
@@ -82,6 +82,7 @@ impl Cgroup {
         )
     }
 
+    /// Returns the CPU quota in cores, or `None` if the cgroup has none.
     #[expect(clippy::cast_precision_loss, reason = "microseconds of one period")]
     fn cores(&self) -> Option<f64> {
         let (quota, period) = match self {
@@ -106,6 +107,7 @@ pub(crate) struct MemoryLimit {
     pub bytes: Option<u64>,
     /// The cgroups whose limit is below the machine's memory, each with that limit in bytes.
     limited: Vec<(Cgroup, u64)>,
+    /// The path of `/proc/self/status`.
     process_status: PathBuf,
 }
 
@@ -154,6 +156,7 @@ impl MemoryLimit {
 pub(crate) struct CpuLimit {
     /// The lowest quota, in cores. It is infinite if there is none.
     pub cores: f64,
+    /// The cgroups that have a CPU quota.
     limited: Vec<Cgroup>,
 }
 

@@ -1,4 +1,6 @@
-//! The counters of calls, for the node and for each group. Only the methods that were called take memory.
+//! The counters of gRPC calls, for the node and for each Raft group. `calls.rs` updates them, and the metrics pages export them.
+//!
+//! A method's counters are allocated at its first call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,6 +39,7 @@ const CODES: usize = 17;
 pub(super) struct MethodLabels {
     pub service: String,
     pub method: String,
+    /// The label `grpc_type`, such as `unary` or `bidi_stream`.
     pub kind: &'static str,
 }
 
@@ -51,7 +54,7 @@ struct MethodCounts {
     seconds: f64,
 }
 
-/// The series `grpc_server_*`.
+/// The counters of each method that was called. They are exported as the series `grpc_server_*`.
 #[derive(Debug, Default)]
 pub(crate) struct CallCounts(Mutex<Vec<(Arc<MethodLabels>, MethodCounts)>>);
 
@@ -83,7 +86,7 @@ impl CountsByGroup {
         }
         exists(group).then(|| {
             let mut all = self.0.write();
-            // Deleted groups are pruned only when the map is full. The spare capacity keeps that scan rare.
+            // Deleted groups are pruned only when the map is full. Reserving spare capacity afterwards keeps that scan rare.
             if all.len() == all.capacity() {
                 all.retain(|group, _| exists(*group));
                 let kept = all.len();

@@ -1,11 +1,12 @@
-//! A bounded queue between the threads that log and one thread that writes their lines.
+//! A bounded queue for diagnostic output, between the threads that log and one thread that writes their lines. It is unrelated to the
+//! Raft log.
 //!
-//! The queue keeps a blocked output from stopping the node. Without it: 1. a pipe is full, or the disk of a log file hangs; 2. each
-//! thread that logs waits; 3. no client is served.
+//! The queue keeps a blocked output from stopping the node. Without the queue, a full pipe or a hanging disk would block each thread
+//! that logs, and no client would be served.
 //!
 //! - Lines keep their order.
 //! - A line is dropped and counted if the queue is full. A warning gives the count when the output works again.
-//! - Audit lines have a separate capacity, so other lines never displace them.
+//! - Audit lines (events with the target `audit`) have a separate capacity, so other lines never displace them.
 
 use std::io::{self, Write};
 use std::sync::atomic::Ordering::Relaxed;
@@ -80,12 +81,12 @@ impl LogQueue {
         Ok(queue)
     }
 
-    /// Runs `print` on the writing thread, after the queued lines. Such a job bypasses the capacity limit, so it must be rare.
+    /// Runs `print` on the writing thread, after the queued lines. Such a job bypasses the capacity limit, so calls must be rare.
     pub fn defer(&self, print: impl FnOnce() + Send + 'static) {
         self.send(Job::Call(Box::new(print)));
     }
 
-    /// Waits until the earlier lines are written, unless the output is blocked.
+    /// Waits until the queued lines are written, but for at most `FLUSH_TIMEOUT`.
     pub fn flush(&self) {
         self.flush_within(FLUSH_TIMEOUT);
     }
@@ -122,6 +123,7 @@ impl LineCounters {
     }
 }
 
+/// The loop of the writing thread.
 fn write_lines(
     jobs: mpsc::Receiver<Job>,
     output: &impl for<'a> MakeWriter<'a>,

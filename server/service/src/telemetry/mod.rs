@@ -1,4 +1,4 @@
-//! Measurements of calls and of the process.
+//! The node's telemetry: metrics and traces of gRPC calls, the resource usage of the process, and the queue for log output.
 
 pub mod calls;
 pub(crate) mod cgroup;

@@ -1,4 +1,7 @@
-//! Statistics of recent requests, and traces with the time that slow requests spent in each stage. No key or value is recorded.
+//! Keeps statistics of recent requests, and *traces* of slow requests. A trace has the time that a request spent in each stage.
+//!
+//! Admission control records the finished requests. The web console and the OpenTelemetry exporter read the results. No key or value is
+//! recorded.
 
 pub(crate) mod otlp;
 
@@ -20,7 +23,7 @@ const GROUP_PERIOD: Duration = Duration::from_millis(250);
 /// The kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A write through the log, with the name of its call.
+    /// A write through the Raft log, with the name of its gRPC method.
     Write(&'static str),
     /// A lease renewal.
     Renewal,
@@ -42,6 +45,7 @@ pub struct Traces {
 struct Recent {
     /// The duration from which a request counts as slow, or `None` if tracing is disabled.
     threshold: Option<Duration>,
+    /// The statistics since the last call of `take_served`.
     served: Served,
     /// The slow requests with their end times, the newest first.
     slow: VecDeque<(Instant, SlowRequest)>,
@@ -104,6 +108,7 @@ impl Traces {
             return;
         }
         self.slow.inc();
+        // A group gets at most one trace in each `GROUP_PERIOD`.
         let mut within_period = recent
             .slow
             .iter()

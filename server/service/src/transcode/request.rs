@@ -1,4 +1,4 @@
-//! Converts a sequence of JSON objects into gRPC messages.
+//! Converts the body of a request to etcd's JSON gateway, which is a sequence of JSON objects, into gRPC messages.
 //!
 //! The end of each object is found by a scan, which also refuses an object that would be expensive to parse.
 
@@ -17,7 +17,9 @@ const MAX_VALUES: usize = 64 << 10;
 /// An incremental decoder for the JSON requests of one call.
 #[derive(Debug)]
 pub struct Requests {
+    /// The type of the request messages.
     input: MessageDescriptor,
+    /// The maximum size of one request's JSON.
     max_bytes: usize,
     buffer: BytesMut,
     scan: Scan,
@@ -26,6 +28,7 @@ pub struct Requests {
 /// How far the first object in the buffer was scanned.
 #[derive(Debug, Default)]
 struct Scan {
+    /// The number of bytes that were scanned.
     bytes: usize,
     depth: usize,
     /// The number of objects, lists and commas so far.
@@ -109,6 +112,7 @@ impl Scan {
         for &byte in &json[self.bytes..] {
             self.bytes += 1;
             if self.is_in_string {
+                // Only an unescaped quote ends the string.
                 self.is_in_string = self.is_escaped || byte != b'"';
                 self.is_escaped = !self.is_escaped && byte == b'\\';
                 continue;

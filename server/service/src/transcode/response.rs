@@ -1,4 +1,4 @@
-//! Converts an encoded protobuf message into JSON, piece by piece.
+//! Converts an encoded protobuf response into JSON, piece by piece, for etcd's JSON gateway.
 //!
 //! A decoded message would take many times its encoded size, and a range response may have a hundred MiB. The
 //! fields are therefore written in wire order, without decoding the message. This requires the items of a repeated
@@ -26,7 +26,7 @@ struct Object {
     descriptor: MessageDescriptor,
     /// The encoded fields that are not written yet.
     rest: Bytes,
-    /// The number of the field that was written last, and whether it is a list, which still needs its closing bracket.
+    /// The number of the field that was written last, and whether that field is a list. A list still needs its closing bracket.
     last_field: Option<(u32, bool)>,
 }
 
@@ -49,6 +49,7 @@ impl ResponseWriter {
             && let Some(object) = self.unfinished.last_mut()
         {
             if object.rest.is_empty() {
+                // The opening brace is written with the first field, so an object without fields needs both braces.
                 out.push_str(match object.last_field {
                     None => "{}",
                     Some((_, true)) => "]}",

@@ -1,9 +1,10 @@
 //! Detects that a peer of this etcd member has forced a new cluster (`--force-new-cluster`) without it.
 //!
-//! A forced cluster is a quorum recovery. A replica that the recovery has left out is an *outcast*, and must stop. Raft informs an
-//! outcast only if it contacts the new cluster, so the member also polls its peers.
+//! Forcing a cluster is a *quorum recovery*: the group continues with fewer members, without the consent of a quorum. A replica that
+//! the recovery has left out is an *outcast*, and must stop. An outcast learns this through Raft only if it contacts the new cluster,
+//! so the member also polls its peers.
 //!
-//! Otherwise: 1. the other former members start again; 2. they elect a leader among themselves; 3. clients write to two histories.
+//! Without the polls, the outcasts could restart and elect a leader among themselves. Clients would then write to two histories.
 //!
 //! Only the addresses in the membership are polled. A cluster that is forced from a copy at another address thus stops no member.
 
@@ -22,7 +23,7 @@ use crate::groups::local::peers::view_of;
 use crate::node::Node;
 
 const PERIOD: Duration = Duration::from_secs(2);
-/// The polling period while there is no leader. Former members should stop before they elect one.
+/// The polling period while there is no leader. It is short, so that outcasts stop before they elect a leader.
 const LEADERLESS_PERIOD: Duration = Duration::from_millis(100);
 
 impl Node {
@@ -51,8 +52,8 @@ impl Node {
         None
     }
 
-    /// Polls one peer. Returns its address at once if it has recovered the group without this member, and `None` after a pause
-    /// otherwise.
+    /// Polls one peer. If the peer has recovered the group without this member, the call returns the peer's id and address at once.
+    /// Otherwise the call pauses until the next poll is due, and returns the id with `None`.
     async fn poll_peer_and_pause(
         &self,
         peer: NodeId,

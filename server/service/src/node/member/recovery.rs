@@ -86,7 +86,7 @@ impl Node {
     /// Makes this node the group's only member, and then allows connections to peers.
     ///
     /// The node must have started without connections to its peers.
-    /// Otherwise a running leader would prevent the recovery, or be deposed by a copy of a member.
+    /// Otherwise a running leader would prevent the recovery, or would be deposed by a node that runs on a copy of a member's data.
     #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);
@@ -103,10 +103,11 @@ impl Node {
                     "this member's data is unusable: {failure}"
                 )));
             }
+            // A successful read index (`read_barrier`) confirms that this node leads the group.
             if status.leader == Some(own)
                 && self.parts.gate.backend().read_barrier(group).await.is_ok()
             {
-                // A sole voter needs no recovery, but it may have learners.
+                // This node was the only voter, or has completed the recovery. Any remaining members, such as learners, are removed.
                 let members = replica_status().await?.membership.members;
                 match members.into_keys().find(|node| *node != own) {
                     Some(other) => drop(self.operations.remove(group, other).await?),

@@ -1,4 +1,6 @@
 //! Receives an uploaded backup: spools it to a file, verifies it, and writes it as the new group's snapshot.
+//!
+//! `Operations::import_from` passes an `Upload` to the engine, which calls its `write_to`.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek, Write};
@@ -22,7 +24,7 @@ const SYNC_BYTES: u64 = 16 << 20;
 const HASH_BYTES: usize = 32;
 /// The length of an etcd database is a multiple of this size. As in etcd, a remainder of 32 bytes shows that a hash follows.
 const SECTOR_BYTES: u64 = 512;
-/// The maximum number of oversized keys that a response lists.
+/// The maximum number of oversized keys (whose values are too large for a put) that the response to an import lists.
 const MAX_LISTED_KEYS: usize = 10;
 
 /// An incoming backup, which the engine writes as the snapshot of the new group.
@@ -37,9 +39,9 @@ pub(super) struct Upload {
     pub quota: u64,
     /// Whether the data may exceed the quota. It is set when the backup replaces an existing group, which must not be refused.
     pub may_be_full: bool,
-    /// The amount by which the revision is raised.
+    /// The amount by which the group's revision is raised, as with etcd's `--bump-revision`.
     pub bump: Bump,
-    /// The channel for the response, which is sent once the upload is verified. It is closed when the client has disconnected.
+    /// The channel for the response, which is sent once the upload is verified. The channel closes if the client disconnects.
     pub done: Option<oneshot::Sender<ImportResponse>>,
     /// The import's permits. They are held until the group has started, or the failed import is cleaned up.
     pub _held: (BackupPermit, OwnedSemaphorePermit),
@@ -50,7 +52,7 @@ pub(super) struct Upload {
 enum Framing {
     /// Pieces of a file.
     File,
-    /// The parts of a legacy backup, from a client of the first release.
+    /// The parts of a backup in the legacy format, which a client of multiraft's first release sends.
     LegacyParts,
 }
 
@@ -83,7 +85,7 @@ impl SnapshotView for Upload {
 }
 
 impl Upload {
-    /// Spools the whole upload.
+    /// Writes the whole upload to a temporary file. Returns that file and the upload's format.
     fn receive(&mut self) -> io::Result<(SpoolFile, Framing)> {
         let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
         let mut next = self.next_part()?;
@@ -100,7 +102,7 @@ impl Upload {
                 }
                 // The pieces of a file need no length prefix.
                 Framing::File => {}
-                // The reader refuses a part that is too long.
+                // Each part gets a length prefix. The legacy reader later refuses a part that is too long.
                 Framing::LegacyParts => {
                     let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
                     spool.append(&length.to_le_bytes())?;
@@ -208,7 +210,9 @@ impl SpoolFile {
         Ok(())
     }
 
-    /// Writes the new group's snapshot from the file, in either format.
+    /// Writes the new group's snapshot from the file, which is an etcd snapshot or a legacy backup.
+    ///
+    /// Returns a summary of the imported state, and the file's size, hash and revision.
     fn import(mut self, bump: Bump, out: &mut dyn SnapshotOut) -> io::Result<(Imported, Backup)> {
         let mut magic = [0; legacy::MAGIC.len()];
         let is_legacy = self.file.read_exact_at(&mut magic, 0).is_ok() && magic == legacy::MAGIC;

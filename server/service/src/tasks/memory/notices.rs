@@ -1,6 +1,7 @@
 //! Notifies peers of the groups that must stop growing because this node is short of memory.
 //!
-//! The restriction of one group is called a *stop*. A node with enough memory sends no notices.
+//! The restriction of one group is called a *stop*. A *notice* is a message that lists stops. A node with enough memory sends no
+//! notices. The task in `memory.rs` sends the notices, and `peers.rs` passes received ones to `on_notice`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ const GROUPS_PER_NOTICE: usize = 800;
 pub(super) struct Notifier {
     /// The last notice to each peer that may still enforce a stop.
     sent: BTreeMap<NodeId, SentNotice>,
-    /// The notices in flight. Each returns its peer, and whether the peer has confirmed that all stops have ended.
+    /// The notices in flight. Each task returns its peer, and whether the peer has confirmed that all stops have ended.
     calls: JoinSet<(NodeId, bool)>,
 }
 
@@ -40,7 +41,7 @@ struct SentNotice {
 }
 
 impl Notifier {
-    /// Starts the notices that are due.
+    /// Starts sending the current stops to each peer whose last notice is outdated or due for a repeat.
     pub fn send(&mut self, node: &NodeParts, stops: &Stops) {
         self.collect_outcomes();
         if stops.is_empty() && self.sent.is_empty() {
@@ -69,6 +70,7 @@ impl Notifier {
         }
     }
 
+    /// Handles the finished deliveries. A peer is forgotten once it has confirmed that all stops have ended.
     fn collect_outcomes(&mut self) {
         while let Some(Ok((peer, has_confirmed_end))) = self.calls.try_join_next() {
             if has_confirmed_end {
