@@ -10,7 +10,7 @@
 //! entries. It uploads the changes between the position and the cut as a slice.
 //! `docs/internals/backup.md#shipping` lists the cases in which a round uploads a base instead, or nothing.
 //!
-//! All feeds of a node share one `Shipper`, which holds the settings and the limits on concurrent uploads.
+//! The node's `Shipper` starts and ends all feeds. It also holds the settings and the limits on concurrent uploads.
 
 mod listing;
 
@@ -34,20 +34,20 @@ use tokio::time::{Instant, sleep};
 use super::Trigger::{self, Interval};
 use super::{SECOND, Shipper, sleep_until_next_period};
 
-/// A group above this size needs an additional permit to upload a base, or a slice that is overdue.
+/// A group above this size needs an additional semaphore permit to upload a base or an overdue slice.
 const LARGE_BYTES: u64 = 8 << 20;
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
-/// Upper bound for that pause if the chain has a gap, in backup intervals.
+/// Upper bound for the pause after a base, in backup intervals. It applies only if no slice can continue the chain (a *gap*).
 const MAX_GAP_PAUSE_INTERVALS: u32 = 8;
-/// The number of time slots in a period. The timers of the groups in one slot fire together.
+/// The number of time slots into which a timer's period is divided. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
 
 /// The upload state of one group in one term.
 pub(super) struct Feed {
     group: GroupId,
     pub term: Term,
-    /// The version of the group when this feed began.
+    /// The version of the group's state when this feed began.
     first_version: Option<Version>,
     /// The timeline (the branch of the group's history) that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
@@ -66,7 +66,9 @@ pub(super) struct Feed {
     needs_listing: AtomicBool,
     /// Whether a base is due, regardless of the position.
     needs_base: AtomicBool,
+    /// Wakes `ship_bases`.
     base_is_due: Notify,
+    /// The error of the last round, if that round has failed.
     error: Mutex<Option<String>>,
 }
 
@@ -92,11 +94,11 @@ impl Progress {
 enum Outcome {
     /// The leader has applied no entry of its term yet. Its state may be older than the backup, or belong to another timeline.
     NotReady,
-    /// The backup cannot advance until a base is uploaded, which needs a round with `Streams::Both`.
+    /// The backup cannot advance until a base is uploaded, which needs a round that allows a base (`Streams::Both`).
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
-    /// A base with this revision was uploaded, which took this time.
+    /// A base was uploaded. The fields are its revision and the duration of the upload.
     Rebased(i64, Duration),
 }
 
@@ -156,7 +158,7 @@ impl Feed {
         cut.term() >= self.term.0 && first_timeline(cut.term()) == first_timeline(self.term.0)
     }
 
-    /// Returns this group's offset within a period. It spreads the timers of all groups.
+    /// Returns how long before the end of each period this group's timer fires. The offset spreads the groups over the period.
     fn lead_time(&self, period: Duration) -> Duration {
         period / TIMER_SLOTS * (self.group.0 % TIMER_SLOTS)
     }
@@ -180,6 +182,7 @@ impl Feed {
         );
     }
 
+    /// Runs a round that uploads a slice, once per backup interval.
     async fn ship_slices(self: &Arc<Self>, shipper: &Arc<Shipper>) {
         let interval = shipper.settings.interval;
         loop {
@@ -195,6 +198,7 @@ impl Feed {
         let (mut failures, mut next_base_at) = (0, Instant::now());
         loop {
             self.base_is_due.notified().await;
+            // A request during the pause is dropped, unless the backup cannot advance without a base.
             if Instant::now() < next_base_at && !self.has_gap.load(SeqCst) {
                 continue;
             }
@@ -221,7 +225,7 @@ impl Feed {
             });
             let pruned = pruning.await;
             let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
-            // Pruning reads the oldest base that it keeps. An unreadable one calls for a new base.
+            // Pruning verifies the oldest base that it keeps. If that base is unreadable, a new base must be uploaded.
             self.needs_base.fetch_or(is_unreadable, SeqCst);
             // The next listing detects missing objects, and a base that is due because of its age.
             self.needs_listing.store(true, SeqCst);
@@ -251,6 +255,7 @@ impl Feed {
         shipper: &Arc<Shipper>,
         trigger: Trigger,
     ) -> Result<Option<i64>, Error> {
+        // An operator's request lists the bucket again. A stopping node forces no listing.
         self.needs_listing
             .fetch_or(trigger != Trigger::Stop, SeqCst);
         let mut streams = if trigger == Trigger::RequestForBase {
@@ -293,13 +298,15 @@ impl Feed {
         };
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
+        // The round can be skipped if the bucket has the current state (`is_uploaded`), and no other work is due (`is_idle`).
         let is_uploaded = progress.version.is_some() && progress.version == version;
         let is_idle = streams == Streams::Slice
             && !(self.needs_listing.load(SeqCst) || self.needs_base.load(SeqCst))
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
-                // The node's next heartbeat in the bucket will state ("claim") that the group's backup is complete up to now.
+                // The node periodically uploads a status object, its backup heartbeat. The next heartbeat will state ("claim") that
+                // this group's backup is complete up to now.
                 shipper.claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
@@ -350,12 +357,15 @@ impl Feed {
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let lacks_base = self.lacks_base.load(SeqCst);
-        let last = progress.position.and_then(|position| position.last);
+        let last_object = progress.position.and_then(|position| position.last);
+        // The bucket is listed if a listing was requested, or if the chain's last object is missing. The listing is postponed while
+        // the chain's first base is being uploaded.
         if !lacks_base
             && (self.needs_listing.swap(false, SeqCst)
-                || last.is_some_and(|it| archive.has_vanished(it)))
+                || last_object.is_some_and(|it| archive.has_vanished(it)))
         {
             let listed = self.list(shipper, archive, &mut progress, streams);
+            // An error or an outcome means that the listing has found no position. The next round must list the bucket again.
             if let Some(outcome) = listed.transpose() {
                 self.needs_listing.store(true, SeqCst);
                 return outcome;
@@ -375,7 +385,7 @@ impl Feed {
             return self.begin_chain(shipper, archive, progress, &shipment);
         };
         archive.put_slice(&mut position, &shipment)?;
-        // The group may have been erased during the upload. The new object is then deleted again.
+        // The group may have been purged (permanently deleted) during the upload. The new object is then deleted too.
         shipper.retract_if_purged(archive, &shipment)?;
         let is_base_due = trigger == Trigger::RequestForBase
             || self.needs_base.load(SeqCst)
@@ -387,6 +397,7 @@ impl Feed {
             self.base_is_due.notify_one();
         }
         progress.advance_to(position, &shipment);
+        // The slice cannot be restored until the base of its chain is in the bucket.
         if lacks_base {
             return Ok(Outcome::AwaitsBase);
         }
@@ -412,7 +423,7 @@ impl Feed {
         mut progress: OwnedMutexGuard<Progress>,
         shipment: &Shipment,
     ) -> Result<Outcome, Error> {
-        let before = progress
+        let previous_end = progress
             .position
             .map(|it| it.revision)
             .or(progress.unproven);
@@ -425,9 +436,9 @@ impl Feed {
         self.lacks_base.store(false, SeqCst);
         let outcome = outcome?;
         // The revisions between the previous chain's end and the compaction point are in no object.
-        if let Some(before) = before.filter(|it| it + 1 < shipment.cut.compacted()) {
+        if let Some(previous_end) = previous_end.filter(|it| it + 1 < shipment.cut.compacted()) {
             shipper.gaps.inc();
-            tracing::warn!(group = %self.group, after = before, before = shipment.cut.compacted(), "the backup has a gap");
+            tracing::warn!(group = %self.group, after = previous_end, before = shipment.cut.compacted(), "the backup has a gap");
         }
         self.on_shipped(shipper, position, shipment);
         Ok(outcome)
@@ -453,6 +464,7 @@ impl Feed {
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
         // The revision may have changed since the last sample. A new sample keeps a restore from treating that time as idle.
+        // `is_thinned` says whether samples were dropped to limit their number.
         let (marks, is_thinned) = {
             let mut marks = self.marks.lock();
             marks.sample(time, Some(revision));
@@ -469,6 +481,7 @@ impl Feed {
         }))
     }
 
+    /// Uploads the cut as a base. After a failure, the base stays due.
     fn put_base(
         &self,
         shipper: &Shipper,

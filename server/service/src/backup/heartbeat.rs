@@ -2,6 +2,8 @@
 //!
 //! An idle group uploads nothing, so its backup alone would look outdated. A heartbeat is an object in the backup bucket, unrelated
 //! to Raft's heartbeats. It has one *claim* for each group: where the group's backup ends, and until which time it is complete.
+//!
+//! `Shipper`, the node's backup uploader, collects the claims and runs `send_heartbeats` as a task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +21,10 @@ use crate::groups::{Backend, records};
 /// The last heartbeat that was uploaded.
 #[derive(Default)]
 pub(super) struct Sent {
-    /// Which of the node's two heartbeat objects was written. They are overwritten in turn.
+    /// Which of the node's two heartbeat objects was written. The node overwrites them alternately.
     slot: bool,
     time: Time,
-    /// Each group's id, and the end of its backup as a timeline, a revision and a log index.
+    /// Each group's id, and the end of its backup as a timeline (a branch of the group's history), a revision and a log index.
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
@@ -46,19 +48,21 @@ impl Shipper {
         claim.complete_millis = claim.complete_millis.min(contact.0);
         let mut next_heartbeat = self.next_heartbeat.lock();
         if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
-            // If the clock was set back, the earlier claim's time is in the future. It is cleared, or it would outrank this one.
+            // If the clock was set back, the earlier claim's time is in the future. That time is cleared, because it would
+            // otherwise take precedence over the new claim's time.
             earlier.retract_after(Time::now());
         }
         next_heartbeat.note(claim);
     }
 
+    /// Uploads a heartbeat once per backup interval, or less often while no group's backup advances. Never returns.
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.settings.interval;
         loop {
             // Wake half an interval before each multiple of the interval.
             sleep_until_next_period(interval, interval / 2).await;
             // An unchanged heartbeat is repeated every `IDLE_INTERVALS` intervals. Half an interval is subtracted, so that timer
-            // jitter skips none.
+            // jitter cannot delay the repetition by a whole interval.
             let max_idle_age = interval / 2 * (2 * IDLE_INTERVALS - 1);
             self.send_heartbeat(Time::now().minus(max_idle_age)).await;
         }
@@ -93,6 +97,7 @@ impl Shipper {
             time: Time::now(),
             ends: claims.iter().map(|it| (it.group, it.end())).collect(),
         };
+        // The second comparison is false if the clock was set back. The heartbeat is then uploaded again.
         if sent.time > since && sent.time <= next.time && sent.ends == next.ends {
             return;
         }

@@ -1,7 +1,8 @@
 //! Finds the group ids that occur in the backup bucket, so that no new group gets one of them.
 //!
 //! Group ids are assigned by the directory, the Raft group that holds a record of each node and group. A directory that was rolled
-//! back to an earlier state no longer knows the latest ids, but the bucket still has their backups.
+//! back to an earlier state no longer knows the latest ids, but the bucket still has their backups. The directory's leader therefore
+//! calls `first_unused` on `Shipper`, the node's backup uploader, before it assigns an id.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use super::Shipper;
 use crate::cluster::used_ids::{UsedIds, skip_random_count};
 use crate::groups::{Backend, NodeParts};
 
-/// How long the creation of the first group waits for a listing of the bucket.
+/// How long the creation of a group waits for the node's first listing of the bucket.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the first group id that the bucket does not use.
 pub(super) struct Ids {
     /// Whether the node already belonged to a directory ("was enrolled") at its start. The bucket should then have copies of the
-    /// records, so an empty bucket may be a folder that is not mounted yet.
+    /// records, so an empty `file://` bucket may be a volume that is not mounted yet.
     expects_records: bool,
     state: Mutex<IdState>,
 }
@@ -46,6 +47,8 @@ impl Ids {
     }
 
     /// Updates the first unused id from a complete listing of the directory's records in the bucket.
+    ///
+    /// `copies` lists the stored copies of the records. `newest` is the content of the newest readable copy.
     pub fn learn(
         &self,
         archive: &Archive,
@@ -71,7 +74,7 @@ impl UsedIds for Shipper {
             let mut state = self.ids.state.lock();
             let mut unused = next.max(state.unused.unwrap_or(0));
             if std::mem::take(&mut state.was_unexpectedly_empty) || state.unused.is_none() {
-                // The bucket gives no reliable answer, so a large random number of ids is skipped.
+                // The bucket has not reliably shown which ids are in use, so a large random number of ids is skipped.
                 unused = skip_random_count(unused);
             }
             *state.unused.insert(unused)

@@ -1,4 +1,4 @@
-//! The continuous backup on one node: it uploads ("ships") the groups that the node leads to a bucket.
+//! The continuous backup on one node: it uploads ("ships") the groups that the node leads to a bucket (object storage).
 //!
 //! Each such group has an upload task, its [`feed`]. The feed uploads a full copy of the group (a *base*), and then the later
 //! changes in batches (*slices*). No write waits for this module, and nothing is queued for it: a feed reads the group's history.
@@ -62,7 +62,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 const SAMPLE_LEAD_TIME: Duration = Duration::from_millis(50);
 /// How long a stopping node may take for its final uploads.
 const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the backoff after a failed base or deletion can double.
+/// The maximum number of times that the backoff doubles after failed bases or deletions.
 const MAX_BACKOFF_DOUBLINGS: u32 = 8;
 /// The minimum time between two logged failures. An outage of the bucket fails all groups with the same error.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
@@ -70,10 +70,11 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// The reason for a round of uploads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Trigger {
+    /// A routine round, such as the one in each backup interval.
     Interval,
-    /// `backup now`, which lists the bucket again.
+    /// The operator's command `backup now`, which also lists the bucket again.
     Request,
-    /// `backup now --base`
+    /// The operator's command `backup now --base`, which also uploads a base.
     RequestForBase,
     /// The node is stopping.
     Stop,
@@ -88,10 +89,11 @@ pub(crate) struct Shipper {
     feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
     /// The node's leaderships and the groups' versions when the node began to stop. They decide which groups it must still upload.
     duties: OnceLock<Duties<Version>>,
+    /// The state of the backup of the directory's records.
     records: RecordsFeed,
     /// Finds the group ids that the bucket already uses.
     ids: ids::Ids,
-    /// Postpones deletions after a start, or after a jump of the wall clock.
+    /// Postpones the deletion of old objects after the node's start, or after a jump of the wall clock.
     hold: Mutex<Hold>,
     /// The contents of the next backup heartbeat.
     next_heartbeat: Mutex<Heartbeats>,
@@ -105,9 +107,9 @@ pub(crate) struct Shipper {
     large_transfers: Arc<Semaphore>,
     /// The permits for overdue slices of large groups.
     backlogs: Arc<Semaphore>,
-    /// Limits the console to listing one tenant at a time.
+    /// Limits the web console to one listing of restore points at a time.
     listings: Arc<Semaphore>,
-    /// How often revisions were compacted before their upload.
+    /// The number of times that revisions were compacted before their upload.
     gaps: Counter,
     failures: Counter,
     /// When a failure was last logged.
@@ -115,6 +117,8 @@ pub(crate) struct Shipper {
 }
 
 /// Opens the node's bucket, if it has one. No request is sent, so an outage does not prevent the node's start.
+///
+/// Dropping the returned `Closer` cancels all calls to the bucket.
 pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
     let open = |it: &BackupSettings| Bucket::open(&it.access, Retries::Node);
     let opened = settings.backup.as_ref().map(open).transpose();
@@ -149,7 +153,7 @@ impl Shipping {
         }
     }
 
-    /// Records the groups that the node must still upload ([`duties`]). Call it before the node transfers its leaderships.
+    /// Records the groups that a stopping node must still upload ([`duties`]). Call it before the node transfers its leaderships.
     pub fn begin_stop(&self) {
         let Some(shipper) = self.shipper.as_ref().and_then(Weak::upgrade) else {
             return;
@@ -238,7 +242,7 @@ impl Shipper {
         }
     }
 
-    /// Runs the final uploads of a stopping node. Returns whether all of them have succeeded.
+    /// Runs the final uploads of a stopping node. Returns whether all uploads have succeeded.
     async fn finish(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
         // `own_position` is `None` while this node has no records of the directory.
         let is_synced =
@@ -278,7 +282,8 @@ impl Shipper {
             .look(Time::now(), crate::groups::records::now())
     }
 
-    /// Calls `prune` once a period, `lead_time` before the period ends. A transient failure is retried with backoff.
+    /// Calls `prune` once in each deletion period (`Keep::period`), `lead_time` before the period ends. A transient failure is retried
+    /// with backoff. A failure is recorded as an error of `group`.
     async fn prune_periodically<F: Future<Output = Result<(), Error>>>(
         &self,
         (group, lead_time): (GroupId, Duration),
@@ -384,7 +389,8 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Deletes an upload whose group was purged (deleted for good) meanwhile. The upload would otherwise undo `backup forget`.
+    /// Deletes an upload whose group was purged (permanently deleted) meanwhile. The upload would otherwise undo the command
+    /// `backup forget`, which erases a purged group's backup.
     fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
         let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
         if backend.catalog().group(group).is_none_or(is_backed_up) {
@@ -393,6 +399,7 @@ impl Shipper {
         archive.retract(shipment)
     }
 
+    /// Counts a failure, and logs it unless the bucket is closed or another failure was logged within `LOG_PAUSE`.
     fn record_failure(&self, error: &Error) {
         self.failures.inc();
         let mut logged_at = self.failure_logged_at.lock();
@@ -420,6 +427,7 @@ impl Shipper {
             confirmed.await.ok()?;
             let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.0));
             let text = |error: Error| error.to_string();
+            // `shipped` is the revision that the bucket now has (0 for the directory), or the text of an error.
             let shipped = match (opened, feed) {
                 _ if is_directory(group_id) => {
                     self.sync_records(trigger).await.map(|()| 0).map_err(text)
@@ -478,6 +486,7 @@ impl Shipper {
         let (failing_lag, error) = failing.max().unwrap_or_default();
         BackupStatus {
             lag_millis: millis(lag),
+            // An upload that is failing is late after `GRACE`. Any other upload may lag by three more intervals.
             is_late: failing_lag > GRACE || lag > 3 * self.settings.interval + GRACE,
             error,
             gaps: self.gaps.get(),

@@ -1,4 +1,4 @@
-//! Lists the backup bucket to find the revisions to which a group can be restored.
+//! Lists the backup bucket to find the revisions to which a group can be restored. The web console shows them.
 //!
 //! A restore replaces a group with a new one that has the same owner (tenant). The listing therefore covers all groups that the
 //! tenant has had. A timeline is one branch of a group's history. `Shipper` is the node's backup uploader.
@@ -22,7 +22,7 @@ impl Shipper {
         let bucket = Arc::clone(&self.bucket);
         let permit = Arc::clone(&self.listings).acquire_owned().await;
         let listing = tokio::task::spawn_blocking(move || {
-            let _permit = permit; // held by the task, which outlives a cancelled caller
+            let _permit = permit; // the task holds the permit, because it outlives a cancelled caller
             list(&Archive { bucket, directory }, &tenant_groups)
         });
         let listed = listing.await.unwrap_or(Err(Error::Closed));

@@ -1,4 +1,4 @@
-//! Backs up the cluster's metadata to the bucket (the backup's object storage).
+//! Backs up the cluster's metadata to the bucket (the backup's object storage). `Shipper`, the node's backup uploader, runs this code.
 //!
 //! The metadata consists of *records* of nodes and groups. They are kept by a Raft group, the *directory*, and each node has a
 //! copy. The directory's leader uploads the records, and every other node checks that they appear in the bucket.
@@ -37,7 +37,7 @@ pub(super) struct RecordsFeed {
     pub newest: watch::Sender<Option<RecordsName>>,
     /// The newest records in the bucket that this node's records are known to descend from.
     verified_ancestor: Mutex<Option<RecordsName>>,
-    /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
+    /// The position (the version of the records) that the bucket has yet to reach, and the time from which the delay counts as lag.
     pending_upload: Mutex<Option<(RecordsPosition, Instant)>>,
     /// The error of the last attempt, if it failed.
     error: Mutex<Option<String>>,
@@ -105,9 +105,11 @@ impl Shipper {
             let mut pause = SECOND;
             // `in_directory` returns the position of the stored records in the form of `own_position`, without their timeline.
             let stored = self.records.newest().map(RecordsName::in_directory);
+            // The bucket must be checked after a failure, and by a leader that has not verified the bucket's newest records.
             let needs_check = self.records.error.lock().is_some()
                 || (self.leads_directory() && !self.records.descends_from_newest());
-            // The positions differ if the bucket is behind this node, or has a later generation or revision.
+            // A sync is due if `needs_check` is set, if the bucket is behind this node, or if the bucket has a later generation or
+            // revision than this node.
             if let Some(own) = self
                 .own_position()
                 .filter(|own| needs_check || stored.is_none_or(|it| it < *own || it.0 > own.0))
@@ -123,6 +125,7 @@ impl Shipper {
                     .pending_upload
                     .lock()
                     .get_or_insert((own, started_at + delay));
+                // The pause after a failure is ten times as long as the failed attempt, at least a second, and at most an interval.
                 pause = match self.sync_records(Trigger::Interval).await {
                     Ok(()) => interval,
                     Err(_) => pause.max(10 * started_at.elapsed()),
@@ -153,7 +156,8 @@ impl Shipper {
             .await;
     }
 
-    /// States in the next backup heartbeat that the bucket has the newest records. Only the directory's leader can know that.
+    /// Adds a statement ("claim") that the bucket has the newest records to the next backup heartbeat, the status object that this
+    /// node uploads periodically. Only the directory's leader can make that claim.
     pub(super) fn claim_records(&self) {
         let (now, own) = (Time::now(), self.own_position());
         let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.in_directory().0);
@@ -163,6 +167,7 @@ impl Shipper {
         {
             let (generation, revision) = position.0;
             self.claim(Claim {
+                // `directory_group` returns the id of the directory's Raft group in a generation.
                 group: directory_group(name.in_directory().0.0),
                 timeline: generation.into(),
                 revision: 0,
@@ -173,7 +178,8 @@ impl Shipper {
         }
     }
 
-    /// Reads the records from the bucket, unless this node has done so already. That proves that its URL and key are right.
+    /// Reads the records from the bucket, unless this node has done so already. A successful read proves that the node's URL and key
+    /// are right.
     pub(super) async fn open(self: &Arc<Self>) -> Result<(), Error> {
         if self.records.newest().is_some() {
             return Ok(());
@@ -217,7 +223,8 @@ impl Shipper {
         if known.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
-        // If the known object is still reliable, only newer ones are listed.
+        // If the known object is still reliable (`trusted`), only newer objects are listed. An operator's request, a deletion round, an
+        // earlier error or a missing object forces a complete listing. So does an upload whose descent is not verified yet.
         let trusted = known.filter(|known| {
             matches!(trigger, Trigger::Interval | Trigger::Stop)
                 && (self.records.descends_from_newest() || !may_upload)
@@ -250,6 +257,7 @@ impl Shipper {
             needs_upload |=
                 copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
         }
+        // `timeline` is the timeline to upload to, or `None` if this node must not upload.
         let timeline = match newest {
             _ if !may_upload => None,
             None => Some(0),
@@ -258,6 +266,7 @@ impl Shipper {
         let Some((timeline, own)) = timeline.zip(self.own_position()) else {
             return Ok(newest);
         };
+        // The records are uploaded, unless the bucket has enough readable copies of this version or a later one. `own.1` is the term.
         let verified_ancestor = match newest {
             Some(it) if !needs_upload && (it.timeline(), it.in_directory()) >= (timeline, own) => {
                 it
@@ -287,7 +296,8 @@ impl Shipper {
             self.own_position().is_some_and(|own| own.0 >= end)
                 && stored.is_none_or(|stored| descends(&self.own_records(), stored))
         };
-        // This node's copy may only be stale. It then catches up while the node confirms its leadership.
+        // A copy that does not continue the bucket's history may merely be stale. A stale copy catches up while the node confirms its
+        // leadership, so the check is repeated afterwards.
         let is_confirmed =
             !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
         if continues_bucket_history() {
@@ -320,6 +330,7 @@ impl Shipper {
         let Some(group) = records.directory().filter(|_| self.leads_directory()) else {
             return false;
         };
+        // The copy is complete once this node has had a response from itself as the directory's leader of the current term.
         let has_loaded = || {
             let term = node.events.term(group).map(|term| term.0);
             records
@@ -344,10 +355,10 @@ impl Shipper {
     /// The result is false if this node's directory has an older generation than the one in the bucket.
     pub(super) fn is_confirmed_member(&self, group: GroupId) -> bool {
         let records = self.node.gate.backend().records();
-        let stored = self.records.newest().map(|it| it.in_directory().0.0);
+        let stored_generation = self.records.newest().map(|it| it.in_directory().0.0);
         // A replica is sealed if its group is deleted, or a quorum recovery has left it out.
         records.current_leader().is_some()
-            && stored <= records.cluster().map(|own| own.generation)
+            && stored_generation <= records.cluster().map(|own| own.generation)
             && !records.is_sealed(group, self.node.about.node)
     }
 }

@@ -1,7 +1,8 @@
-//! Lists the bucket to find where a group's continuous backup resumes.
+//! Lists the bucket to find where a group's continuous backup resumes. The group's upload task (`Feed`) calls it.
 //!
-//! The bucket stores a group as chains of objects. A chain starts with a full copy (a *base*), and continues with incremental
-//! uploads (*slices*). The group may add slices to the newest chain only if its own history includes that chain's content.
+//! The bucket (the backup's object storage) stores a group as chains of objects. A chain starts with a full copy (a *base*), and
+//! continues with incremental uploads (*slices*). The group may add slices to the newest chain only if its own history includes that
+//! chain's content.
 //!
 //! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket.
 
@@ -42,14 +43,17 @@ impl Feed {
         // `unproven` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven) = match descent {
             None => return Ok(Some(Outcome::NotReady)),
-            // The check must download the whole chain, which only the task that uploads bases may do.
+            // The comparison must download the whole chain and merge ("join") its objects. Only an attempt that may upload a base
+            // can do that, so such an attempt is requested.
             Some(Descent::NeedsJoin) => {
                 self.has_gap.store(true, SeqCst);
                 self.base_is_due.notify_one();
                 return Ok(Some(Outcome::AwaitsBase));
             }
             Some(Descent::Proven) => (tip.timeline, tip.position, None),
+            // The data for the comparison is compacted or unreadable, so the next upload is a base on the same timeline.
             Some(Descent::Unknown) => (tip.timeline, None, tip.revision()),
+            // The group has lost entries that the bucket has, or has a different history.
             Some(Descent::Behind | Descent::Diverged) => {
                 (self.new_timeline(shipper, &tip)?, None, None)
             }
@@ -92,7 +96,8 @@ impl Feed {
                 return Ok(None);
             }
         }
-        // A quorum recovery may have ended this replica's right to upload.
+        // The replica must not upload before it has applied an entry of this feed's term, or after a quorum recovery (a forced
+        // recovery from a lost quorum) has begun a new timeline.
         if !self.may_ship(&cut) {
             return Ok(None);
         }
@@ -108,7 +113,7 @@ impl Feed {
     ///
     /// If the bucket shows a later quorum recovery, the cluster's metadata must confirm that this node is still a member.
     /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
-    /// old data becomes the tenant's newest restore point.
+    /// old data becomes the group's newest restore point.
     fn new_timeline(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
         if tip.follows_recovery_after(self.term.0) && !shipper.is_confirmed_member(self.group) {
             return Err(Error::Ahead {
