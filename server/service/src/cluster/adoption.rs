@@ -7,6 +7,8 @@
 //! 1. One node asks the others to describe their groups, and so discovers all members of those groups.
 //! 2. Each of these requests also claims its recipient for a few seconds, so that no concurrent adoption can enrol it.
 //! 3. If the descriptions show no obstacle, the directory records all the nodes.
+//!
+//! The commands `cluster init` and `cluster adopt` run this code on the node's `Agent`, which is its client of the directory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,11 +31,11 @@ use tonic::Status;
 use super::{Agent, dialable};
 use crate::config::NO_GROUP;
 
-/// How long a node that one adoption or recovery has claimed refuses the claims of others.
+/// How long a claim lasts. During this time, the claimed node refuses other adoptions and other recoveries of the directory.
 const CLAIM_TIME: Duration = Duration::from_secs(15);
 /// The claim id of a request that does not claim its recipient.
 pub(super) const NO_CLAIM: u64 = 0;
-/// How long an adoption waits for the leaders of the adopted groups to report them.
+/// How long an adoption waits for the leaders of the adopted groups to report those groups to the directory.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Fills in the addresses that a node does not advertise, from the Raft address at which it was reached.
@@ -41,6 +43,7 @@ pub(super) fn with_missing_addresses(mut node: NodeRecord, raft: &PeerAddress) -
     if node.raft_address.is_empty() {
         node.raft_address = raft.to_string();
     }
+    // An API address with a wildcard host, such as 0.0.0.0, gets the host of the Raft address.
     if let Some(mut api) =
         address(&node.api_address).filter(|_| dialable(&node.api_address).is_empty())
     {
@@ -71,15 +74,15 @@ impl Agent {
         written.map_err(|error| Status::unavailable(format!("node {}: {error}", self.id())))
     }
 
-    /// Enrols this node. `records` must list it. They are stored before they take effect.
+    /// Enrols this node. `records` must list the node. The records are saved to disk before they take effect.
     ///
     /// The caller must hold the `enrolling` lock.
     pub(super) async fn enrol(&self, records: Records) -> Result<(), Status> {
-        let own = (self.id(), self.node.about.incarnation);
+        let own_identity = (self.id(), self.node.about.incarnation);
         if !records
             .nodes
             .iter()
-            .any(|node| (node.node_id, node.incarnation) == own)
+            .any(|node| (node.node_id, node.incarnation) == own_identity)
         {
             return Err(refused(
                 "the directory knows this node with another data directory",
@@ -115,6 +118,7 @@ impl Agent {
     ) -> Result<Description, Status> {
         let mut description = Description {
             node: Some(self.own_record()),
+            // The field says whether this node has had a recent response from the directory's leader.
             hears_leader: self.records().current_leader().is_some(),
             ..Description::default()
         };
@@ -185,7 +189,8 @@ impl Agent {
         Ok(description)
     }
 
-    /// Discovers the nodes to adopt, and returns their descriptions. Each is claimed, unless this is a dry run.
+    /// Discovers the nodes to adopt, and returns their descriptions. Each node is claimed under the id `claim`, except in a
+    /// dry run.
     ///
     /// The search starts at the nodes in `pending` and at the request's addresses. It continues with the other members of each
     /// node's groups, unless that node is enrolled already.
@@ -272,6 +277,7 @@ impl Agent {
         let join = self.node.gate.settings().join.iter();
         adopt.raft_addresses.extend(join.map(ToString::to_string));
         let own = (self.node.about.node, self.own_address(&request.host)?);
+        // The incarnation is random, so it serves as this adoption's claim id.
         let claim = self.node.about.incarnation;
         let descriptions = self.find_nodes(vec![own], &adopt, claim).await?;
         let adoption = self.check_adoptable(&descriptions, request.is_dry_run)?;
@@ -281,7 +287,8 @@ impl Agent {
             return Ok(adoption);
         }
         self.enrol_in_new_directory(records).await?;
-        // The new leader sends the records to the adopted nodes. This empty adoption returns when they have reported to it.
+        // The new leader sends the records to the adopted nodes. This empty adoption returns when those nodes have reported to
+        // the leader.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
         self.await_group_records(&descriptions).await;
         Ok(adoption)

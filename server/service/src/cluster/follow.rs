@@ -2,6 +2,9 @@
 //!
 //! The directory is the Raft group that stores a record of each node and each group. Each node keeps a copy of those records. The
 //! copy counts as current for [`CONTACT_LIFETIME`] after a response from the directory's leader.
+//!
+//! A report has the node's addresses, disk usage and health, and may have updates about its groups. The node's `Agent`, which is its
+//! client of the directory, runs `keep_records_current` and `send_updates` as tasks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -63,7 +66,8 @@ impl Agent {
         follow::with_condition(report, condition.into())
     }
 
-    /// Sends a report, and applies the records in the response. The response's term is 0 unless the peer is the leader.
+    /// Sends a report, and applies the records in the response. Returns `None` if the call fails or times out.
+    /// The term in the returned response is 0 unless the peer is the directory's leader.
     async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
         // An urgent report gets more time, because updating a copy that is far behind takes long. The connection's pings still
         // detect a dead peer.
@@ -154,7 +158,7 @@ impl Agent {
     }
 
     /// Keeps the local copy of the records current by long polling.
-    /// The leader delays each response for up to a second. The steady sequence of reports also tells it that this node is up.
+    /// The leader delays each response for up to a second. The steady sequence of reports also shows that this node is up.
     pub(super) async fn keep_records_current(self: Arc<Self>) {
         let mut pause = SEARCH_PAUSES[0];
         // Searches overlap, so that a search that waits for a hung peer does not delay the discovery of a new leader.
@@ -221,6 +225,7 @@ impl Agent {
                 reported_sizes.clear();
             }
             let (group_bytes, unfit) = if is_periodic {
+                // The steward compares the local replicas with the directory's records.
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.with_steward(|steward| steward.unfit_voters());
                 (self.changed_sizes(&reported_sizes), unfit)
@@ -241,7 +246,7 @@ impl Agent {
         }
     }
 
-    /// Returns the sizes of the groups that this node leads, if they differ enough from those last reported.
+    /// Returns the sizes of the groups that this node leads, if they differ enough from the sizes that were last reported.
     fn changed_sizes(&self, reported: &HashMap<u32, u64>) -> HashMap<u32, u64> {
         let machine = self.node.host.machine();
         let sizes = self.node.events.led().into_iter();

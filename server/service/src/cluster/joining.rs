@@ -45,15 +45,15 @@ pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
     if let Some(PeerAddress { host, port }) = &settings.join_any
         && let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((&**host, *port))).await
     {
-        addresses.extend(found.map(|one| PeerAddress {
-            host: one.ip().to_string(),
+        addresses.extend(found.map(|resolved| PeerAddress {
+            host: resolved.ip().to_string(),
             port: *port,
         }));
     }
     addresses
 }
 
-/// Sends a request to all these addresses, and returns the first successful response.
+/// Sends a join request (`Question`) to all these addresses, and returns the first successful response.
 /// Among failures, a permanent refusal takes precedence.
 async fn ask(
     transport_config: &Config,
@@ -72,6 +72,7 @@ async fn ask(
         .await;
         let response = response.unwrap_or(Err(Error::Silent)).map_err(|error| {
             let (code, cause) = match error {
+                // These errors are permanent: the cluster id or the secret is wrong, or the node is on a list of refused nodes.
                 Error::Cluster { .. } | Error::Secret(_) | Error::Banned(_) => {
                     (Code::InvalidArgument, error.to_string())
                 }
@@ -101,10 +102,12 @@ async fn ask(
     while let Some(response) = requests.next().await {
         match response {
             Ok(response) => return Ok(response),
+            // The id is bound to another disk. No other node can respond differently, so the wait ends.
             Err(status) if status.code() == Code::AlreadyExists => return Err(status),
             Err(status) => failures.push(status),
         }
     }
+    // A permanent refusal ranks highest, and `Unavailable` ranks lowest.
     let precedence = |status: &Status| (is_final(status), status.code() != Code::Unavailable);
     let failure = failures.into_iter().max_by_key(precedence);
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
@@ -123,15 +126,15 @@ pub(crate) async fn id_for_seat(config: &Config, settings: &NodeSettings) -> Res
 
 /// Returns the local IP address that routes to a peer. No packet is sent.
 fn local_ip_towards(peer: &PeerAddress) -> Option<String> {
-    ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|any| {
-        let socket = UdpSocket::bind(any).ok()?;
+    ["0.0.0.0:0", "[::]:0"].into_iter().find_map(|wildcard| {
+        let socket = UdpSocket::bind(wildcard).ok()?;
         socket.connect((peer.host.as_str(), peer.port)).ok()?;
         Some(socket.local_addr().ok()?.ip().to_string())
     })
 }
 
 impl Agent {
-    /// Whether the node has `--join` and is not enrolled yet. It accepts no new groups until then.
+    /// Whether the node has `--join` and is not enrolled yet. Such a node accepts no new groups.
     pub fn is_joining(&self) -> bool {
         !self.node.gate.settings().join.is_empty() && !self.is_enrolled()
     }

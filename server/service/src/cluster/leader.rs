@@ -4,6 +4,7 @@
 //! periodic planning rounds, and when an operator or a node sends it a request ([`Order`]).
 //!
 //! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, network calls and writes.
+//! The node's `Agent`, which is its client of the directory, runs `lead_when_elected` as a task.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ const LONG_POLL_TIME: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader waits for each new group to become active.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the leader waits for a renamed, deleted or replaced group to write that change to its own log.
+/// How long the leader waits for a renamed, deleted or replaced group to write that change (a *fence*) to its own log.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -129,7 +130,7 @@ impl Leader {
         })
     }
 
-    /// Returns the term. Fails if this node knows that it no longer leads.
+    /// Returns the leader's term. Fails if this node knows that it no longer leads.
     fn check_leadership(&self) -> Result<Term, Status> {
         self.view().and_then(|view| self.core.lock().check(&view))
     }
@@ -161,7 +162,7 @@ impl Leader {
         }
     }
 
-    /// Decides on a change and writes it. The work continues if the caller is cancelled.
+    /// Passes an input to the state machine, and writes the resulting change. The work continues if the caller is cancelled.
     async fn write(self: &Arc<Self>, input: Input) -> Result<Changed, Status> {
         let this = Arc::clone(self);
         let writing = tokio::spawn(async move { this.run_steps(input).await });
@@ -173,6 +174,7 @@ impl Leader {
         let storage = self.storage.lock().await;
         loop {
             let view = self.view()?;
+            // `written` has the records that the previous write has committed, if any.
             let (written, next) = self.core.lock().step(&view, input)?;
             if let Some(records) = written {
                 self.agent.apply_records(records);
@@ -247,6 +249,7 @@ impl Leader {
     pub async fn execute(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Without this read index, a deposed leader would respond from stale records.
         self.confirm_leadership().await?;
+        // Some orders depend on the nodes' health, which a new leader learns only from their reports.
         if leading::needs_reports(&order) {
             self.await_reports().await;
         }
@@ -256,7 +259,8 @@ impl Leader {
         }
         let mut outcome = Outcome::default();
         let mut changed = match order {
-            // A barrier only needs the leadership check above.
+            // A barrier is an empty read, which tells its sender the current version of the records. It needs only the leadership
+            // check above.
             Order::Barrier(_) => Changed::default(),
             Order::Survey(_) => {
                 outcome.survey = Some(self.survey());
@@ -287,7 +291,8 @@ impl Leader {
         Ok(outcome)
     }
 
-    /// Waits for the first report of each node that may still send one. Otherwise new replicas would avoid healthy nodes.
+    /// Waits for the first report of each node that may still send one. Otherwise the leader would place no new replicas on
+    /// healthy nodes that have not reported yet.
     async fn await_reports(&self) {
         while self.check_leadership().is_ok() && self.core.lock().directory().awaits_reports() {
             sleep(POLL_INTERVAL).await;
@@ -316,6 +321,7 @@ impl Leader {
             drop(timeout(FENCE_TIMEOUT, self.agent.wait_until(has_ended)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
+                // The fence is not logged yet, but it only gives the group a name or lets it serve again. A warning is enough.
                 Completion::Unlogged(record) => {
                     group.clone_from(record);
                     changed.warnings.push(format!(
@@ -323,6 +329,7 @@ impl Leader {
                         record.group_id
                     ));
                 }
+                // The fence is not logged yet, and it takes away the group's name or its clients. The order therefore fails.
                 Completion::Pending(status) => return Err(status),
             }
         }
@@ -335,6 +342,7 @@ impl Leader {
         self.round_requested.notify_one();
         self.await_fences(order, &mut changed).await?;
         let (cluster, started_at) = (self.core.lock().directory().cluster(), Instant::now());
+        // `behind` lists all nodes that lack the change. The loop waits only for the nodes that are up.
         let behind = loop {
             let (lagging_up_count, behind) = self.core.lock().directory().behind(&cluster);
             if lagging_up_count == 0 || started_at.elapsed() > PROPAGATION_TIMEOUT {
@@ -379,7 +387,7 @@ impl Leader {
 
     /// Adds running nodes that already have groups to the directory, and waits for the records of those groups.
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
-        // The search claims each node under this id for a few seconds, so that no other directory adopts it concurrently.
+        // `find_nodes` reserves ("claims") each node under this id for a few seconds, so that no other directory adds it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
         let descriptions = self.agent.find_nodes(Vec::new(), &request, claim).await?;
         let adoption = self
@@ -388,6 +396,7 @@ impl Leader {
         if !request.is_dry_run {
             self.write(Input::Enrol(adoption.nodes.clone())).await?;
             let own = self.agent.node.about.node;
+            // The new nodes send no reports until they have the records, which the comparison sends them.
             let unreported_nodes = leading::nodes_to_compare(self.core.lock().directory(), own);
             drop(timeout(PROPAGATION_TIMEOUT, self.compare_with_all(unreported_nodes)).await);
             self.await_reports().await;

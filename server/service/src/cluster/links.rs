@@ -1,6 +1,9 @@
 //! HTTP/2 connections to peers. Each runs through a tunnel, which is a byte stream on the peer's Raft port.
 //!
 //! Each peer has one connection for each kind of traffic ([`Lane`]). A connection is opened on first use.
+//!
+//! The node uses these connections to forward clients' calls to other nodes, and for its own calls to the directory (the Raft group
+//! that stores the cluster's metadata).
 
 mod silence;
 
@@ -28,8 +31,8 @@ use self::silence::Monitored;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
-/// How long the control lane waits for data from a peer with open calls before it sends a ping. The other lanes wait for half an
-/// election timeout.
+/// The time without data from a peer after which the control lane sends a ping, if it has open calls. The other lanes wait for half
+/// an election timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts within which a ping must be acknowledged. The connection ends otherwise.
 const PING_TIMEOUT_IN_ELECTIONS: u32 = 5;
@@ -43,7 +46,7 @@ pub(crate) const CALL_WINDOW_BYTES: u32 = 256 << 10;
 
 /// The largest request head (the HTTP headers) that peers of every release accept through a tunnel.
 pub(crate) const USUAL_HEAD_BYTES: usize = 16 << 10;
-/// The largest head on [`Lane::LargeHeads`]. It has room for a client's headers and the 64 KiB of certificates that TLS allows.
+/// The largest head on [`Lane::LargeHeads`]. It fits a client's headers and the 64 KiB of certificates that TLS allows.
 pub(crate) const LARGE_HEAD_BYTES: u32 = 128 << 10;
 
 /// The kind of traffic on a connection. Each lane has its own connection, so none blocks another.
@@ -56,7 +59,7 @@ pub(crate) enum Lane {
     /// Forwarded calls and streams whose head exceeds [`USUAL_HEAD_BYTES`].
     /// A peer of an earlier release may close the connection on such a head.
     LargeHeads,
-    /// Calls of the nodes themselves, such as reports to the directory's leader.
+    /// The nodes' own calls, such as reports to the directory's leader.
     Control,
 }
 
@@ -68,7 +71,7 @@ pub(crate) enum CallFailure {
     NotSent,
     /// As `NotSent`, but the peer may only be slow: a dial or a ping is overdue.
     Overdue,
-    /// The call may have taken effect.
+    /// The call was sent and has no response, so it may have taken effect.
     Lost,
 }
 
@@ -115,6 +118,7 @@ impl Connection {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
             biased;
+            // A lost call counts as not sent, because the caller may repeat it.
             outcome = self.call(request) => outcome.map_err(|_| CallFailure::NotSent),
             _ = is_down.wait_for(|is_down| *is_down) => Err(CallFailure::Overdue),
         }
@@ -179,8 +183,8 @@ impl Links {
         }
     }
 
-    /// Whether a peer counts as down. If so, this also dials the peer again in the background. Calls avoid such a peer, so nothing
-    /// else would detect that it is back.
+    /// Whether a peer counts as down on the lane `Calls` or `Streams`. Such a peer is also dialled again in the background. Forwarded
+    /// calls avoid that peer, so nothing else would detect that it is back.
     pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
         let (links, mut is_down) = (self.by_peer.lock(), false);
         let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));

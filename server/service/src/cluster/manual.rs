@@ -1,4 +1,4 @@
-//! Updates the cluster's metadata when an operator starts or changes groups manually.
+//! Updates the cluster's metadata when an operator starts or changes groups manually. The node's administration calls use it.
 //!
 //! The metadata is stored in the *directory*, a Raft group with one record for each node and each group. A node changes a record by
 //! submitting an [`Order`] to the directory's leader. A node without a directory has no records to check or update.
@@ -50,6 +50,7 @@ impl Agent {
             Some(record) if !is_live(record) => Err(Status::already_exists(format!(
                 "group {group} was deleted, and an id is never used again"
             ))),
+            // A live group with this id exists, and this node is not one of its members.
             Some(record) if members(record).all(|node| node != self.id()) => {
                 Err(Status::already_exists(format!(
                     "group {group} exists already, on the nodes {}",
@@ -65,7 +66,8 @@ impl Agent {
         self.new_replicas.notify_one();
     }
 
-    /// Registers a group that was just bootstrapped, if the directory has a leader, so that every node routes it at once.
+    /// Registers a group that was just bootstrapped, if the directory has a leader, so that every node can route requests
+    /// to the group at once.
     ///
     /// Fails if other nodes have registered the same id first.
     pub async fn register_new(
@@ -101,12 +103,13 @@ impl Agent {
     }
 
     /// Changes the record of a group that has a replica here.
+    /// The group is registered first, because it may have no record yet.
     pub async fn update_local(
         &self,
         group: GroupId,
         request: UpdateGroupRequest,
     ) -> Result<(), Status> {
-        // The read barrier ensures that the membership below is current.
+        // The read barrier (a linearizable read's wait for all committed entries) ensures that the membership below is current.
         let is_serializable = false;
         self.node.gate.barrier(group, is_serializable).await?;
         let membership = self.node.events.membership(group).unwrap_or_default();
@@ -134,7 +137,8 @@ impl Agent {
 
     /// Pins a group before this node joins it, unless the node already has the wanted role.
     ///
-    /// Fails while the node still has an old replica that a quorum recovery has excluded from the group.
+    /// Fails while the node still has an old replica that a quorum recovery (a forced recovery from a lost quorum) has excluded
+    /// from the group. The record lists such nodes as `outcasts`.
     pub async fn pin_to_join(&self, group: GroupId, wanted: &Membership) -> Result<(), Status> {
         if (self.records().read().group(group.0))
             .is_some_and(|record| record.outcasts.contains(&self.id()))
@@ -158,6 +162,7 @@ impl Agent {
     /// Whether the group's record lists this node as its only member.
     /// It waits briefly, because the record may lag behind the last removal.
     pub async fn is_last_member(&self, group: GroupId) -> bool {
+        // The closure returns `None` if the group has no record.
         let is_alone = || {
             let catalog = self.records().read();
             catalog

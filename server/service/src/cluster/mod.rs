@@ -53,7 +53,7 @@ use crate::groups::records::{LocalRecords, now};
 use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
 
-/// How long an order waits for a leader.
+/// How long an order is retried while the directory has no reachable leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a read waits for the leader's response, and how long the local copy may take to reach the revision in a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +64,7 @@ pub(crate) struct Agent {
     node: NodeParts,
     /// The connections to other nodes.
     pub links: Links,
-    /// Finds the group ids that the directory has assigned and then forgotten, because all disks were reset to older copies.
+    /// Finds the group ids that the directory has assigned, but has forgotten because all disks were reset to older copies.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
@@ -74,14 +74,15 @@ pub(crate) struct Agent {
     update_queued: Notify,
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
-    /// The start time and the result of the last read barrier. Concurrent callers of [`Self::await_current_records`] share it.
+    /// The start time and the result of the last read barrier, an empty order that brings the local copy up to date. Concurrent
+    /// callers of [`Self::await_current_records`] share one barrier.
     last_barrier: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     ///
-    /// An adoption of several nodes, or a recovery of the directory, first claims each node to keep concurrent ones out. The value
-    /// is the id and the time of the last claim on this node.
+    /// An adoption (the joint enrolment of nodes that already share groups) or a recovery of the directory first reserves ("claims")
+    /// each node, so that no concurrent adoption or recovery can use it. The value is the id and the time of the last claim on this node.
     enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
@@ -124,7 +125,7 @@ impl Agent {
 
     /// Spawns the agent's tasks. The tasks that need the directory start once the node is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        // These two tasks save the copy of the records to a file, and export stopped replicas before they are discarded.
+        // The first task saves the copy of the records to a file. The second exports stopped replicas before they are discarded.
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
         tasks.spawn_boxed(Arc::clone(self).export_stopped_replicas());
         let agent = Arc::clone(self);
@@ -170,6 +171,7 @@ impl Agent {
         let about = &self.node.about;
         NodeRecord {
             node_id: self.id(),
+            // The incarnation is the random id of the node's data directory.
             incarnation: about.incarnation,
             raft_address: dialable(&about.raft_address),
             api_address: about.api_address.clone(),
@@ -179,8 +181,8 @@ impl Agent {
         }
     }
 
-    /// Applies a peer's records to the local copy, unless they contradict it. Histories can diverge in that way after disks were
-    /// reset to older copies.
+    /// Applies a peer's records to the local copy, unless they contradict it. A contradiction means that the two histories
+    /// have diverged, which can happen after disks were reset to older copies.
     fn apply_records(&self, records: Records) {
         if self.records().read().contradicts(&records) {
             return self.log_divergent_histories();
@@ -265,6 +267,7 @@ impl Agent {
     pub async fn await_current_records(&self) -> Result<(), Status> {
         let called_at = Instant::now();
         let mut last_barrier = self.last_barrier.lock().await;
+        // A barrier that has started after this call covers all changes that the caller needs.
         if let Some((_, result)) = last_barrier
             .as_ref()
             .filter(|(started_at, _)| *started_at > called_at)
@@ -285,7 +288,7 @@ impl Agent {
         Ok(survey.unwrap_or_else(|| self.records().read().survey()))
     }
 
-    /// Returns the cluster's state without a call, if this node is the directory's leader.
+    /// Returns the cluster's state without a network call, if this node is the directory's leader.
     pub fn leader_survey(&self) -> Option<SurveyResponse> {
         Some(self.leader()?.survey())
     }

@@ -1,7 +1,8 @@
-//! Exports a replica that may hold the last copy of a write, before the node deletes it.
+//! Exports a replica that may hold the last copy of a write, before the node deletes it. Background tasks of the node's `Agent`
+//! run the exports, and delete the expired files.
 //!
-//! An *outcast* is a replica that a quorum recovery has excluded from its group. Other replicas are exported too, for example if
-//! their log has diverged from a peer's. The files are in `DATA_DIR/outcasts`.
+//! An *outcast* is a replica that a quorum recovery (a forced recovery from a lost quorum) has excluded from its group. Other replicas
+//! are exported too, for example if their log has diverged from a peer's. The files are in `DATA_DIR/outcasts`.
 //!
 //! | File | Replica | Deleted |
 //! |---|---|---|
@@ -32,7 +33,7 @@ use crate::groups::snapshot_file;
 const EXPIRY_PERIOD: Duration = Duration::from_secs(60);
 /// The time between two searches for replicas to export.
 const EXPORT_PERIOD: Duration = Duration::from_millis(500);
-/// The end of the name of a file that never expires.
+/// The file name suffix of an export that never expires.
 const KEPT_SUFFIX: &str = "-kept.db";
 
 /// The time at which this process first saw each export. A file's timestamp is not used, because the wall clock may be wrong.
@@ -71,13 +72,15 @@ impl Agent {
             // The file has etcd's snapshot format, which takes up to twice the size of the group's data.
             let bytes = 2 * machine.bytes_now(group) + 1;
             let Ok(_reserved_space) = machine.account().claim(Priority::Optional, bytes) else {
-                // The operator can use `store salvage` instead. That command reads only from the disk, so the group is flushed.
+                // The disk lacks free space. The operator can export the data with `store salvage` instead. That command reads only
+                // from the disk, so the group is flushed.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
             };
             // The callback tells the backup whether to continue.
             let backup = machine.backup(group, status.commit, &|| true)?;
             fs::create_dir_all(&dir)?;
+            // Syncing the parent makes the new folder durable.
             File::open(dir.join(".."))?.sync_all()?;
             snapshot_file::write(&path, |mut out| backup.write_to(&mut out))?;
             tracing::warn!(%group, ?path, "the export of an outcast is kept {until}");
@@ -90,6 +93,7 @@ impl Agent {
     /// A replica is not discarded as long as its export fails.
     pub(super) async fn export_stopped_replicas(self: Arc<Self>) {
         let host = &self.node.host;
+        // `exported` has the replicas that were exported in the previous pass. `failed` has those whose failure was already logged.
         let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
         loop {
             let unexported = host.supervision().pending_exports();
@@ -99,7 +103,7 @@ impl Agent {
             tokio::time::sleep(EXPORT_PERIOD).await;
             for group in unexported {
                 if exported.remove(&group) {
-                    continue; // the engine discards it at its next tick
+                    continue; // the engine discards the replica at its next tick
                 }
                 match self.export_outcast(group).await {
                     Ok(()) => {

@@ -4,6 +4,7 @@
 //! requests to read or change the records, which are called orders.
 //!
 //! The calls run through tunnels, which are HTTP/2 connections on the Raft port. A call to the local node needs no tunnel.
+//! `Agent`, the node's client of the directory, implements both sides.
 
 use std::sync::Arc;
 
@@ -48,6 +49,7 @@ impl Agent {
         Ok(self.peer_at(peer, address))
     }
 
+    /// Sends a report to any node, including this one.
     pub(super) async fn report_to(
         &self,
         peer: NodeId,
@@ -61,6 +63,7 @@ impl Agent {
         Ok(response?.into_inner())
     }
 
+    /// Sends an order to the node that is believed to lead the directory, which may be this node.
     pub(super) async fn submit_to(
         &self,
         peer: NodeId,
@@ -100,6 +103,8 @@ impl Peer for Agent {
             None => 0,
         };
         let records = self.records();
+        // A local replica of the directory is the preferred source for the leader's id. The fallback is the leader that has recently
+        // responded to this node.
         let leader_by_local_replica = records
             .directory()
             .and_then(|group| self.node.events.leader(group));
@@ -130,7 +135,7 @@ impl Peer for Agent {
             .map(Response::new)
     }
 
-    /// Stores records that list this node, which makes it a member of their directory.
+    /// Stores the received records, which must list this node. The node then belongs to their directory (it is "enrolled").
     async fn notify(
         &self,
         request: Request<NotifyRequest>,

@@ -1,4 +1,4 @@
-//! Handles two operator requests that follow a lost quorum.
+//! Handles two operator requests that follow a lost quorum. `Agent`, the node's client of the directory, runs them.
 //!
 //! The *directory* is the Raft group that holds a record of each node and each group. Every node keeps a copy of those records.
 //! - Before an ordinary group is recovered, `check_recovery` asks the directory whether it objects.
@@ -29,6 +29,8 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 
 impl Agent {
     /// Fails if the directory refuses the recovery of a group's quorum. A directory without a leader refuses nothing.
+    ///
+    /// `survivors` has the ids of the nodes that stay in the group.
     pub async fn check_recovery(&self, group: GroupId, survivors: Vec<u32>) -> Result<(), Status> {
         // `Sighting` is the message that describes a group. Here it only carries the group's id and its survivors.
         let (mut proposal, started_at) = (Sighting::default(), Instant::now());
@@ -63,6 +65,7 @@ impl Agent {
         let descriptions =
             join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, NO_CLAIM))))
                 .await;
+        // Nodes that have timed out or failed are ignored.
         let mut descriptions = descriptions.into_iter().flatten().flatten();
         descriptions.any(|description| description.hears_leader).then(|| {
             refused("other nodes hear the directory's leader, and this node does not: repair the network")
@@ -77,8 +80,8 @@ impl Agent {
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
         }
-        // The recovery claims each survivor, so that two concurrent recoveries cannot create the same generation. A node grants
-        // one claim at a time. The claim's id is this node's incarnation, the random id of its disk.
+        // The recovery reserves ("claims") each survivor, so that two concurrent recoveries cannot create the same generation. A node
+        // grants one claim at a time. The claim's id is this node's incarnation, the random id of its disk.
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self
@@ -104,7 +107,8 @@ impl Agent {
                 Next::CreateDirectory(records, survivors) => break (records, survivors),
             }
         };
-        // The survivors store the new records before this node does.
+        // The survivors store the new records before this node does. Otherwise: 1. this node stores them and fails; 2. the others
+        // recover with a lower generation; 3. this node returns, and its outdated records win.
         for node in &records.nodes {
             let id = NodeId::new(node.node_id).filter(|id| survivors.contains(id));
             if let Some((id, address)) = id.zip(address(&node.raft_address)) {

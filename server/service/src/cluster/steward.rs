@@ -2,7 +2,8 @@
 //!
 //! The directory (the cluster's metadata group) has a record of each group's intended state. The steward compares each local
 //! replica with its record, and then creates, changes or deletes the replica. The cluster crate makes the
-//! [decisions](multiraft_server_cluster::internal::steward), and this file carries them out.
+//! [decisions](multiraft_server_cluster::internal::steward), and this file carries them out. `Agent`, the node's client
+//! of the directory, starts the task.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use super::{Agent, READ_TIMEOUT};
 use crate::groups::convert;
 use crate::groups::records::now;
 
-/// The minimum time between two comparisons of all replicas with their records.
+/// The minimum time between two scans. A scan compares all local replicas with their records.
 /// The period grows if scanning would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 /// The pause between two scans, as a multiple of the time that a scan takes.
@@ -43,7 +44,7 @@ impl Replicas for Agent {
         self.node.events.has_left(group)
     }
 
-    /// Whether a quorum recovery has excluded this replica from its group.
+    /// Whether a quorum recovery (a forced recovery from a lost quorum) has excluded this replica from its group.
     fn is_outcast(&self, group: GroupId) -> bool {
         self.node.host.supervision().is_outcast(group)
     }
@@ -89,7 +90,8 @@ impl Agent {
 
     /// Calls `decide` with a view of the current records and the local replicas.
     pub(super) fn with_steward<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
-        // The leader is looked up first, so that the records below are at least as new as the version that it has confirmed.
+        // The catalog is the local copy of the records. It is current if the directory's leader has responded recently. That contact
+        // is checked first, so that the records below are at least as new as the version that the leader has confirmed.
         let is_catalog_current = self.records().current_leader().is_some();
         decide(&Steward {
             node: self.node.about.node,
@@ -110,7 +112,7 @@ impl Agent {
             let mut is_scan = false;
             let groups = tokio::select! {
                 Some(ended) = tasks.join_next() => {
-                    // The group's record may have changed since the task last read it.
+                    // The group is checked again, because its record may have changed since the task last read it.
                     Vec::from_iter(ended.ok().filter(|group| groups_with_task.remove(group)))
                 }
                 _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut last_seen_position),
@@ -141,7 +143,8 @@ impl Agent {
         }
     }
 
-    /// Runs the steward's actions for one group, until the group agrees with its record.
+    /// Runs the steward's actions for one group, until the group agrees with its record. Returns `group`, so that the caller
+    /// knows which task has ended.
     async fn reconcile(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.with_steward(|steward| task.next(steward, now())) {
             if let Err(error) = self.run_action(group, &mut task, action).await {
@@ -199,7 +202,7 @@ impl Agent {
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::ExportAndDiscard => {
                 self.export_outcast(group).await?;
-                // The group may have come to need this replica again during the export.
+                // The decision is repeated, because the group may need this replica again by the end of the export.
                 let next = self.with_steward(|steward| task.next(steward, now()));
                 if matches!(next, Some(Action::ExportAndDiscard)) {
                     host.discard(group);

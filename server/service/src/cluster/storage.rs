@@ -1,4 +1,5 @@
-//! Stores the records of the directory, the cluster's metadata group, as keys of that group.
+//! Stores the records of the directory, the cluster's metadata group, as keys of that group. Only the directory's leader
+//! uses this storage.
 //!
 //! | Key | Value |
 //! |---|---|
@@ -7,8 +8,8 @@
 //! | `group/1000000007` | A group's record |
 //! | `fence` | Empty |
 //!
-//! A new leader writes `fence` before it reads the records. Its later writes require that key's revision to be unchanged, so the
-//! writes of a deposed leader fail.
+//! A new leader writes `fence` before it reads the records. That key acts as a fencing token: each later write requires the
+//! key's revision to be unchanged, so the writes of a deposed leader fail.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ use tonic::Status;
 const FENCE: &str = "fence";
 const CLUSTER: &str = "cluster";
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of revisions between two compactions. The directory's history is never read.
+/// The number of revisions between two compactions. The directory's history is never read, so a compaction keeps none.
 const REVISIONS_PER_COMPACTION: i64 = 256;
 
 fn storage_error(error: impl std::fmt::Display) -> Status {
@@ -150,7 +151,7 @@ impl Storage {
         if revision % REVISIONS_PER_COMPACTION == 0 {
             let physical = false;
             let compaction = Request::Compact(CompactionRequest { revision, physical });
-            drop(self.propose(compaction).await); // the next compaction covers a failed one
+            drop(self.propose(compaction).await); // if this compaction fails, the next one does its work
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use super::Agent;
 use crate::groups::{Backend, NodeParts};
 
 /// How many ids are skipped if no backup bucket shows which ids are in use.
-/// The number is random, because a fixed one would lead to the same ids as a skip before the rollback.
+/// The number is random. A fixed number would lead to the same ids that were assigned after the same skip before the rollback.
 const RANDOM_SKIP_RANGE: Range<u32> = 100_000..1_100_000;
 
 /// Finds the ids that the directory may have assigned, without relying on the node's disk.
@@ -42,7 +42,9 @@ impl UsedIds for RandomSkip {
 }
 
 /// Returns the [`UsedIds`] of a node without a bucket, if it needs one.
-/// It needs one only with TLS, because a forgotten id can then survive in client certificates, and nowhere else.
+///
+/// Without a bucket, a forgotten id can survive only in client certificates. The node therefore skips ids only if it uses TLS, and
+/// already belonged to a directory ("was enrolled") at its start.
 pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
     if node.about.has_tls && node.gate.backend().records().is_enrolled() {
         Some(Arc::new(RandomSkip::default()))

@@ -1,4 +1,5 @@
 //! A stream wrapper that detects when the peer of a tunnel (a connection that carries calls between two nodes) stops sending.
+//! `Links::dial` wraps each tunnel for forwarded calls in it.
 //!
 //! The peer acknowledges pings, so a healthy tunnel is never silent for long. Any received byte counts, because a ping may wait
 //! behind much data on a slow link. Silence is counted in timer ticks, and missed ticks are not made up. A pause of this process
