@@ -250,6 +250,7 @@ impl HistoryArgs {
                 let time = parse_period(text)?;
                 (!time.is_zero()).then_some(Retention::Time(time))
             }
+            // A zero duration, such as `0s` or `off`, disables compaction in this mode too.
             (CompactionMode::Revision, Err(_)) if parse_period(text) == Ok(Duration::ZERO) => None,
             (CompactionMode::Revision, Ok(kept)) => Some(Retention::Revisions(kept.into())),
             (CompactionMode::Revision, Err(_)) => {

@@ -1,4 +1,7 @@
-//! The flags of the continuous backup. The flags that open the bucket are shared by `serve` and the commands that read a backup.
+//! The flags of the continuous backup, which uploads the groups to a bucket (S3 or a local folder).
+//!
+//! The flags that open the bucket are shared by `serve` and the commands that read a backup. In the help text, the cluster's
+//! *directory* is the Raft group that stores a record of each node and each group.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +23,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// The settings of a node's backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSettings {
+    /// The bucket's location, and the file with its encryption keys.
     pub(crate) access: Access,
     pub(crate) interval: Duration,
     /// How long each point in time stays restorable.
@@ -63,8 +67,8 @@ impl AccessArgs {
         let command = with_all_flags(Command::new("multiraft serve"));
         let mut fields = file::read(path, &command.get_arguments().collect::<Vec<_>>())?;
         let mut field = |name: &str| fields.remove(name)?.pop();
-        let switch = parse_switch(&field("backup-instance-credentials").unwrap_or_default());
-        let switch = switch.map_err(|problem| {
+        let in_file = parse_switch(&field("backup-instance-credentials").unwrap_or_default());
+        let in_file = in_file.map_err(|problem| {
             ConfigError::Flags(format!("backup-instance-credentials: {problem}"))
         })?;
         Ok(Self {
@@ -72,7 +76,7 @@ impl AccessArgs {
             backup_key_file: self
                 .backup_key_file
                 .or(field("backup-key-file").map(Into::into)),
-            backup_instance_credentials: self.backup_instance_credentials || switch,
+            backup_instance_credentials: self.backup_instance_credentials || in_file,
         })
     }
 
@@ -114,6 +118,7 @@ pub(super) struct BackupArgs {
 }
 
 impl BackupArgs {
+    /// Validates the flags and returns the settings, or `None` if no bucket is configured.
     pub fn settings(self) -> Result<Option<BackupSettings>, ConfigError> {
         let (interval, keep) = (self.backup_interval, Keep(self.backup_keep));
         if !(MIN_INTERVAL..=keep.0).contains(&interval) {

@@ -2,6 +2,8 @@
 //!
 //! The help texts mention the cluster's *directory*. It is the Raft group that stores a record of each node and each group, and is
 //! unrelated to a node's data directory. A node with a record is *enrolled*. The directory's *planner* places the replicas.
+//!
+//! A *seat* is a machine's fixed number, under which each new disk gets a new node id. To *found* a cluster is to create its directory.
 
 use std::time::Duration;
 

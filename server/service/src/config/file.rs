@@ -1,7 +1,7 @@
 //! Reads the configuration file, which is JSON or TOML. It has a field for each flag, spelt `data-dir`, `data_dir` or `dataDir`.
 //!
-//! The message `MultiRaftConfig` in proto3 JSON is a valid file.
-//! For its five fields, in snake case or camel case, the number 0 means that the field is not set, as in proto3.
+//! The proto3 JSON form of the protobuf message `MultiRaftConfig` is also a valid file. If one of that message's five fields is spelt
+//! in snake case or camel case, the number 0 means that the field is not set, as in proto3.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -44,11 +44,12 @@ pub(super) fn read<'a>(
         let proto_field = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
-        // A duration (the only message type here) may use its flag's syntax, which allows more than proto3 JSON does. It is then
-        // read like any other flag.
+        // A duration is the only field of `MultiRaftConfig` with a message type. It may use its flag's syntax, which allows more than
+        // proto3 JSON does. Such a value is read like that of any other flag.
         let is_flag_syntax = scalar_text(value.clone()).is_some_and(|word| accepts(flag, &word));
         let proto_field = proto_field
             .filter(|proto_field| !(is_flag_syntax && proto_field.kind().as_message().is_some()));
+        // `values` is `None` if the field has an object, or a list with an item that is not a scalar.
         let values = match (proto_field, value) {
             (_, Value::Null) => continue,
             (Some(proto_field), value) => {
@@ -83,9 +84,10 @@ fn scalar_text(value: Value) -> Option<String> {
 #[doc(hidden)]
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (units, odd) = bytes.as_chunks();
+        let (units, odd_byte) = bytes.as_chunks();
         let text = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
-        text.collect::<Option<String>>().filter(|_| odd.is_empty())
+        text.collect::<Option<String>>()
+            .filter(|_| odd_byte.is_empty())
     };
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -96,7 +98,8 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
     text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, problem))
 }
 
-/// Parses the file. It is JSON if it starts with a brace, which TOML never does, or is named `*.json`. Any other file is TOML.
+/// Parses the file. It is JSON if it is named `*.json`, or if it starts with a brace, which TOML never does. Any other file with
+/// content is TOML.
 fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigError> {
     let path_buf = || path.to_owned();
     let has_extension = |format| {

@@ -1,4 +1,7 @@
 //! The flags of `serve` that limit the resources of clients and groups.
+//!
+//! A *request unit* is about the work of one small put. A *shard* is one of the threads that run the groups. `answer` in a flag or
+//! field name means a response.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -168,7 +171,7 @@ fn parse_request_size(text: &str) -> Result<usize, String> {
 impl LimitArgs {
     /// Returns the limits for groups.
     pub fn quotas(&self) -> Quotas {
-        let own = self
+        let overrides = self
             .group_quota_of
             .iter()
             .map(|(group, size)| (group.clone(), size.as_u64()))
@@ -176,7 +179,7 @@ impl LimitArgs {
         Quotas {
             bytes: Quota {
                 all: self.group_quota.as_u64(),
-                own,
+                own: overrides,
             },
             rate: Quota {
                 all: self.group_rate,

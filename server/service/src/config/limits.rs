@@ -10,7 +10,7 @@ use multiraft_server_client::GroupRef;
 pub struct ClientLimits {
     /// The maximum number of open calls on one connection. As in etcd, the default is no limit.
     pub concurrent_streams: u32,
-    /// The maximum number of open calls.
+    /// The maximum number of open calls of all clients together.
     pub calls: usize,
     /// The memory budget for requests, in bytes.
     pub request_bytes: usize,
@@ -39,7 +39,7 @@ pub struct Quotas {
     pub bytes: Quota<u64>,
     /// The rate limit, in request units per second. One unit is about one small put.
     pub rate: Quota<u32>,
-    /// The lowest rate to which a saturated node throttles a busy group.
+    /// The lowest rate to which a saturated node throttles a busy group, in request units per second.
     pub guaranteed_rate: u32,
 }
 
@@ -69,7 +69,7 @@ impl<T: Copy> Quota<T> {
     /// Returns the limit of a group. `name` is called only if an override selects its group by name.
     pub fn of(&self, group: GroupId, name: impl FnOnce() -> Option<String>) -> T {
         let name = std::cell::LazyCell::new(name);
-        let matching_override = self.own.iter().rfind(|(named, _)| match named {
+        let matching_override = self.own.iter().rfind(|(selector, _)| match selector {
             GroupRef::Id(id) => *id == group,
             GroupRef::Name(wanted) => name.as_ref() == Some(wanted),
         });

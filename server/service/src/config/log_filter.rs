@@ -13,11 +13,11 @@ impl LoggingArgs {
 
     /// Returns the filter. `audit` is the default level of the audit log.
     pub fn filter(&self, audit: LevelFilter) -> Result<EnvFilter, String> {
-        let refusal = |error: String| format!("--log-level {}: {error}", self.log_level);
-        let given = directives(&self.log_level).map_err(refusal)?;
-        // The storage libraries log only warnings by default. A level that the user gives comes later, and takes precedence.
+        let flag_error = |error: String| format!("--log-level {}: {error}", self.log_level);
+        let given = directives(&self.log_level).map_err(flag_error)?;
+        // The storage libraries log only warnings by default. The user's directives come last, so they take precedence.
         EnvFilter::try_new(format!("fjall=warn,lsm_tree=warn,audit={audit},{given}"))
-            .map_err(|error| refusal(error.to_string()))
+            .map_err(|error| flag_error(error.to_string()))
     }
 }
 

@@ -9,7 +9,7 @@ use multiraft_transport::{HostCheck, PeerCheck};
 /// The settings of a node that acts as one etcd member.
 ///
 /// Every request goes to [`Self::GROUP`]. The node's administration services are open to all clients while authentication is
-/// disabled in that group. Afterwards they require a certificate for `root`.
+/// disabled in that group. With authentication enabled, they require a certificate for `root`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EtcdMember {
@@ -17,8 +17,8 @@ pub struct EtcdMember {
     pub name: String,
     /// The member's client URLs in the member list.
     pub client_urls: Vec<String>,
-    /// Further addresses of the API, beside the one in [`Config`](super::Config). If the list repeats that address, the entry
-    /// decides whether it uses TLS.
+    /// Further addresses of the API, in addition to the one in [`Config`](super::Config). If the list repeats that address, the
+    /// list's entry decides whether the address uses TLS.
     pub listeners: Vec<Listen>,
     /// The addresses that serve metrics and health checks.
     pub metrics: Vec<Listen>,
@@ -30,10 +30,10 @@ pub struct EtcdMember {
     pub tls: TlsPolicy,
     /// The lifetime of an authentication token. `None` selects the default.
     pub token_life: Option<Duration>,
-    /// Whether the member neither issues nor accepts tokens.
+    /// Whether logins with a password are disabled. The member then neither issues nor accepts authentication tokens.
     #[doc(hidden)]
     pub refuses_passwords: bool,
-    /// The cost of new password hashes, if it is above the default.
+    /// The bcrypt cost of new password hashes. It applies only if it is above the default cost.
     #[doc(hidden)]
     pub password_cost: u32,
     /// Whether the JSON gateway is disabled.

@@ -11,8 +11,8 @@ use super::{ClientLimits, NodeSettings};
 pub(super) const MIN_BYTES: u64 = 128 << 20;
 /// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
 pub(crate) const BASE_BYTES: u64 = 80 << 20;
-/// The memory limit is divided by this to get the default number of calls. An open call takes about 8 KiB, so all calls together
-/// may take a quarter of the memory.
+/// The machine's memory per open call, from which the default `--max-calls` follows. An open call takes about 8 KiB, so all calls
+/// together may take a quarter of the memory.
 const MEMORY_PER_CALL: u64 = 32 << 10;
 /// The smallest default size of a buffer. A buffer must hold several requests of the largest size.
 const MIN_BUFFER_BYTES: u64 = 16 << 20;
@@ -28,8 +28,9 @@ pub(super) const BUDGET_FLAGS: [&str; 4] =
 /// The memory budget of each consumer, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemoryShares {
-    /// The state machine's indexes, cached values and unflushed changes.
+    /// The budget of the key-value state machine: its indexes, cached values and unflushed changes.
     pub machine: u64,
+    /// The cache of Raft log entries.
     pub entry_cache: usize,
     /// Committed entries that wait to be applied.
     pub applying: usize,
@@ -56,10 +57,10 @@ impl MemoryShares {
         let default_total = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
         let total = settings.memory.unwrap_or_else(default_total).max(MIN_BYTES);
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let limit = machine_bytes.unwrap_or(u64::MAX);
+        let machine_limit = machine_bytes.unwrap_or(u64::MAX);
         // A small buffer makes the node refuse requests. Without `--memory`, the buffers therefore share all unused memory.
-        // A response takes twice its size while it is encoded.
-        let unused = limit.saturating_sub(BASE_BYTES + index_bytes);
+        let unused = machine_limit.saturating_sub(BASE_BYTES + index_bytes);
+        // Requests and proposals each get half as much as responses. A response takes twice its size while it is encoded.
         let for_responses = match settings.memory {
             Some(_) => total / 8,
             None => unused / 3,
@@ -74,7 +75,7 @@ impl MemoryShares {
         };
         let limits = config.limits;
         let calls = if limits.calls == ClientLimits::default().calls && !is_given("max-calls") {
-            limits.calls.min(to_usize(limit / MEMORY_PER_CALL))
+            limits.calls.min(to_usize(machine_limit / MEMORY_PER_CALL))
         } else {
             limits.calls
         };
@@ -84,13 +85,15 @@ impl MemoryShares {
         let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
         let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
+        // A main budget that was reduced to fit the machine must still admit one large response. Otherwise a large response gets only
+        // the spare memory, if there is enough of it.
         let is_response_budget_lowered =
             settings.memory.is_none() && answer_bytes < limits.answer_bytes;
         let (large_response, large_deposit) = if is_response_budget_lowered {
             let max = DEFAULT_BUFFER_BYTES * 3 / 4;
             // A range read over many small keys needs working memory in proportion to the size of their index.
             let free_for_range = unused.saturating_sub(index_bytes);
-            // The response may take two fifths of the rest, which is four fifths while it is encoded.
+            // The response may take two fifths of the remaining memory, which doubles to four fifths while it is encoded.
             (to_usize(max.min(free_for_range / 5 * 2)), answer_bytes / 2)
         } else if has_spare {
             (to_usize(spare.min(MAX_RESPONSE_BYTES)), 0)

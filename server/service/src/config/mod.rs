@@ -1,11 +1,11 @@
 //! A node's validated [`Config`].
 //! Its sources, by rising precedence, are the defaults, the configuration file, the environment and the flags.
 //!
-//! [`Given::load`] gathers the settings. Its `Config` has passed [`Config::validate`].
+//! [`Given::load`] merges these sources. The `Config` that it returns has passed [`Config::validate`].
 //!
 //! The node reads all its settings from one private `NodeSettings`. To add a setting, add a field there, a flag in
-//! `config/cluster_args.rs`, and a `#[doc(hidden)]` field of `Tuning`. Do not add a field to `Config` or `ClientLimits`: that
-//! would break the released API.
+//! `config/cluster_args.rs`, and a `#[doc(hidden)]` field of `Tuning`, which holds the public settings that are newer than `Config`.
+//! Do not add a field to `Config` or `ClientLimits`: that would break the released API.
 
 pub mod args;
 mod backup_args;
@@ -62,7 +62,7 @@ pub const RAFT_PORT: u16 = 5000;
 pub const CLUSTER_ID: u64 = 1;
 /// The default group for a key-value request that selects none.
 pub const DEFAULT_GROUP: u32 = 1;
-/// The id that stands for no group, where a public type or a format needs an id.
+/// A placeholder id that means "no group". It is used where a public type or a stored format requires an id.
 pub(crate) const NO_GROUP: GroupId = GroupId(u32::MAX - 1);
 /// The default domain whose host names select groups, as in `orders.localhost`.
 pub const GROUP_DOMAIN: &str = "localhost";
@@ -86,11 +86,11 @@ pub struct Config {
     pub cluster_id: u64,
     /// The address or host name that the API listens on.
     pub api_host: String,
-    /// The port that the API listens on; 0: any free one.
+    /// The port that the API listens on. 0 selects any free port.
     pub api_port: u16,
     /// The address or host name that the Raft transport listens on.
     pub raft_host: String,
-    /// The port that the Raft transport listens on; 0: any free one.
+    /// The port that the Raft transport listens on. 0 selects any free port.
     pub raft_port: u16,
     /// The host and port at which peers reach this node, if they differ from the listen address.
     /// The port defaults to `raft_port`.
@@ -153,7 +153,7 @@ pub struct Config {
     pub preallocated_segments: u32,
     /// The compression of log entries; default none.
     pub entry_compression: Compression,
-    /// The port of the metrics page; `None`: no page.
+    /// The port of the metrics page. `None` opens no such port.
     pub metrics_port: Option<u16>,
     /// The group for a key-value request that selects none.
     pub default_group: GroupId,
@@ -202,7 +202,7 @@ pub enum ConfigError {
     UnknownField { path: PathBuf, field: String },
     #[error("{}: field `{field}`: write text, a number, true or false, or a list of these", path.display())]
     Nested { path: PathBuf, field: String },
-    /// The flags are invalid, with the parser's message.
+    /// The flags are invalid. The text is the parser's message.
     #[error("{0}")]
     Flags(String),
     /// The file has a field twice, such as `dataDir` and `data_dir`.
@@ -449,7 +449,7 @@ impl Config {
                 return Err(ConfigError::Zero { field });
             }
         }
-        let minimum = SnapshotLimits::default().min_bytes_per_second();
+        let min_snapshot_rate = SnapshotLimits::default().min_bytes_per_second();
         for (flag, bytes) in [
             ("--queue-size", self.queue_bytes),
             ("--request-memory", self.limits.request_bytes as u64),
@@ -459,10 +459,10 @@ impl Config {
                 return Err(ConfigError::SmallBudget(flag, ByteSize(bytes)));
             }
         }
-        if self.snapshot_rate != 0 && self.snapshot_rate < minimum {
+        if self.snapshot_rate != 0 && self.snapshot_rate < min_snapshot_rate {
             return Err(ConfigError::SlowSnapshots {
                 rate: ByteSize(self.snapshot_rate),
-                minimum: ByteSize(minimum),
+                minimum: ByteSize(min_snapshot_rate),
             });
         }
         self.log_options(PathBuf::new())
@@ -472,6 +472,7 @@ impl Config {
             ("raft", self.raft_port, &self.raft_advertise),
             ("api", self.api_port, &self.api_advertise),
         ] {
+            // Port 0 selects another port at each start, so an advertised address must then have its own port.
             if number == 0 && matches!(advertised, Some((_, None))) {
                 return Err(ConfigError::NoAdvertisedPort { port });
             }
@@ -547,7 +548,7 @@ impl Config {
         Ok(())
     }
 
-    /// Rejects two listeners with the same port. That would work on different addresses, but is usually a mistake.
+    /// Rejects two listeners with the same port. They could listen on different addresses, but a shared port is usually a mistake.
     fn check_ports(&self) -> Result<(), ConfigError> {
         let api = ("--api-port", self.api_port);
         let raft = ("--raft-port", self.raft_port);

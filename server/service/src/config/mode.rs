@@ -7,13 +7,15 @@ use super::EtcdMember;
 /// Whether a node serves many groups, or acts as one etcd member.
 #[derive(Debug)]
 pub(crate) enum Mode {
-    /// The node serves any number of groups, and each request selects one. Node-level roles control access to its own services.
+    /// The node serves any number of groups, and each request selects one. Node-level roles (reader, writer, operator) control
+    /// access to the node's administration services.
     Groups,
     /// The node serves one group, as a replacement for an etcd member.
     EtcdMember(Box<EtcdMember>),
 }
 
 impl Mode {
+    /// Returns the etcd member's settings, or `None` if the node serves many groups.
     pub fn member(&self) -> Option<&EtcdMember> {
         match self {
             Self::Groups => None,
@@ -27,12 +29,13 @@ impl Mode {
         self.member().map(|_| EtcdMember::GROUP)
     }
 
-    /// Returns the group whose etcd users also control access to the node's own services. `None` if node-level roles control it.
+    /// Returns the group whose etcd users also control access to the node's administration services. Returns `None` if
+    /// node-level roles control that access.
     pub fn node_auth_group(&self) -> Option<GroupId> {
         self.sole_group()
     }
 
-    /// Whether a group's user `root` is the node's operator, and so may change members and export without a quorum.
+    /// Whether a group's user `root` is the node's operator, and so may change the members, and export data without a quorum.
     pub fn is_root_operator(&self) -> bool {
         self.node_auth_group().is_some()
     }

@@ -10,13 +10,14 @@ use super::{BackupSettings, Config, Mode};
 
 /// The lower bound for the size limit of gRPC messages.
 const MIN_MESSAGE_BYTES: usize = 4 << 20;
-/// A request that exceeds `max_request_bytes` by up to this margin gets etcd's error, and not that of gRPC.
+/// A request that exceeds `max_request_bytes` by up to this margin gets etcd's "request is too large" error, instead of
+/// gRPC's error for an oversized message.
 const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 
-/// All settings of a node at its start. A reload changes the running parts, and not this value.
+/// All settings of a node at its start. A reload of the configuration updates the running components, and leaves this value unchanged.
 #[derive(Debug)]
 pub(crate) struct NodeSettings {
-    /// Ports, files, roles, quotas and Raft. Its field `node` is set from `identity` at startup.
+    /// The settings for ports, files, roles, quotas and Raft. The field `node` is set from `identity` at startup.
     pub config: Config,
     pub identity: Identity,
     /// The node's failure domain, or empty if none was given.
@@ -25,14 +26,15 @@ pub(crate) struct NodeSettings {
     pub join: Vec<PeerAddress>,
     /// A host name that resolves to further nodes to join through.
     pub join_any: Option<PeerAddress>,
-    /// Whether a node with an [`Identity::Seat`] and an empty disk waits until it gets an id, or is told to create the cluster.
+    /// Whether a node with an [`Identity::Seat`] and an empty disk waits without a time limit. The wait ends when the cluster assigns
+    /// an id, or when an operator tells the node to create the cluster.
     pub waits_for_cluster: bool,
 
     /// Whether the node hosts many groups, or runs as an etcd member with one group.
     pub mode: Mode,
     /// The group of a request that selects none. `None`: such a request is refused.
     pub default_group: Option<GroupRef>,
-    /// Added to the port of each group.
+    /// The number that this node adds to each group's own client port.
     pub group_port_offset: u16,
 
     /// The memory budget, in bytes. `None`: half of the machine's or cgroup's memory.

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-/// A client's rights on the node. Each role includes the preceding ones.
+/// A client's rights on the node. Each role includes the rights of the preceding roles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Status, events and metrics.
+    /// Read access to status, events and metrics.
     Read,
     /// Maintenance that neither loses nor reveals data: leadership transfers, drains, snapshots and log compactions.
     Write,

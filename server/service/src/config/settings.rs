@@ -43,7 +43,7 @@ pub struct Given(ArgMatches);
 pub struct Settings {
     /// The node's configuration.
     pub config: Config,
-    /// The settings that are not part of `config`. `Node::start_tuned` takes both.
+    /// The settings that are not part of `config`. `Node::start_tuned` takes both `config` and `tuning`.
     pub tuning: Tuning,
     /// The logging settings of the process.
     pub logging: LoggingArgs,
@@ -72,11 +72,11 @@ enum Source {
 /// Adds all flags of `serve` to a command. Newer flags are in separate structs, because a new field in the public [`ServeArgs`]
 /// would break its users.
 pub(super) fn with_all_flags(command: Command) -> Command {
-    let cluster = BackupArgs::augment_args(ClusterArgs::augment_args(Command::new("cluster")));
-    let cluster = cluster
+    let newer = BackupArgs::augment_args(ClusterArgs::augment_args(Command::new("cluster")));
+    let newer_flags = newer
         .get_arguments()
         .map(|flag| flag.clone().display_order(None));
-    ServeArgs::augment_args(command).args(cluster)
+    ServeArgs::augment_args(command).args(newer_flags)
 }
 
 /// Returns a provisional `--node` flag if `--seat` is given, so that the settings have a node id.
@@ -133,7 +133,7 @@ impl Given {
             .map(|path| file::read(path, &flags))
             .transpose()?
             .unwrap_or_default();
-        let in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
+        let names_in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
         let rows = flags.iter().map(|&flag| {
             let in_file = flag.get_long().and_then(|name| fields.remove(name));
             self.row(flag, in_file)
@@ -156,6 +156,7 @@ impl Given {
                 ))
             })
             .map_err(|error| {
+                // Only the first paragraph of clap's message is kept. The rest is usage text.
                 let text = error.to_string();
                 let problem = text
                     .trim_start_matches("error: ")
@@ -170,7 +171,7 @@ impl Given {
         check_schemes(&rows, &config)?;
         args.logging.check().map_err(ConfigError::Flags)?;
         if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
-            row.values = vec![config.data_dir.clone().into()]; // its default depends on the node
+            row.values = vec![config.data_dir.clone().into()]; // the default depends on the node id
         }
         let default_group = rows.iter().find(|row| row.name() == "default-group");
         let default_group = default_group.and_then(|row| row.values.last()?.to_str());
@@ -187,7 +188,7 @@ impl Given {
                 ..Tuning::of(&args, cluster, &default_group)
             },
             logging: args.logging,
-            overridden: in_file
+            overridden: names_in_file
                 .into_iter()
                 .filter(|name| {
                     rows.iter()
@@ -198,7 +199,7 @@ impl Given {
         })
     }
 
-    /// Returns a setting from the first source that has it.
+    /// Returns a setting from the first source that has it: the flag, the environment, the file (`in_file`), or the default.
     fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Setting {
         let id = flag.get_id().as_str();
         let given = self.0.get_raw(id).into_iter().flatten();
@@ -245,6 +246,7 @@ fn check_schemes(rows: &[Setting], config: &Config) -> Result<(), ConfigError> {
         ("api-advertise", config.tls.is_some()),
         ("raft-advertise", has_peer_tls),
     ] {
+        // `scheme` is the scheme that would be wrong for this port.
         let (scheme, problem) = if has_tls {
             ("http", "uses TLS")
         } else {
@@ -322,7 +324,7 @@ impl Settings {
         rows.flat_map(|row| row.values.iter().map(|path| (row.name(), Path::new(path))))
     }
 
-    /// Returns the settings that differ in `new`, and take effect only after a restart.
+    /// Returns the names of the settings that differ in `new` and that take effect only after a restart.
     pub fn needing_restart(&self, new: &Self) -> Vec<&str> {
         let changed = self
             .rows

@@ -1,9 +1,9 @@
 //! Lets all command-line flags accept some common alternative spellings. The rules are applied once to the whole command tree.
 //!
-//! - A switch takes a boolean, as in `--prefix=true` or `MULTIRAFT_INSECURE_CLIENTS=1`.
+//! - A switch (a flag that needs no value) also takes a boolean, as in `--prefix=true` or `MULTIRAFT_INSECURE_CLIENTS=1`.
 //! - The items of a list may have spaces around them.
-//! - A choice may be written in any case.
-//! - `--endpoint` is also `--endpoints`, as in etcdctl.
+//! - A value from a fixed set of choices may be written in upper or lower case.
+//! - `--endpoint` has the alias `--endpoints`, which is etcdctl's spelling.
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
@@ -85,6 +85,7 @@ fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
         .try_get_matches_from([argument])
 }
 
+/// Makes a flag trim each value before parsing it. `T` must be the type that the flag's parser returns.
 fn trimmed<T: Clone + Send + Sync + 'static>(flag: Arg) -> Arg {
     let parser = Trimmed::<T>(flag.clone(), PhantomData);
     flag.value_parser(parser)

@@ -130,6 +130,7 @@ pub struct TlsArgs {
 impl TlsArgs {
     /// Returns the role of each client name. A name with several roles gets the highest.
     pub fn roles(&self) -> Roles {
+        // The highest role is listed last, because a later entry replaces an earlier one in the map.
         let given = [
             (&self.reader, Role::Read),
             (&self.writer, Role::Write),
@@ -156,6 +157,7 @@ impl TlsArgs {
     }
 }
 
+/// Pairs a file with the name of its flag.
 fn pem(name: &'static str, path: PathBuf) -> PemFile {
     PemFile { name, path }
 }

@@ -13,10 +13,10 @@ use super::args::ServeArgs;
 use super::cluster_args::ClusterArgs;
 use super::{BackupSettings, Config, EtcdMember, Identity, Mode, NodeSettings};
 
-/// A shorter progress interval is raised to this one, as in etcd.
+/// The minimum interval between a watcher's progress notifications. A shorter setting is raised to this value, as in etcd.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The settings of a node beside its [`Config`].
+/// The settings of a node that are not part of its [`Config`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
@@ -35,13 +35,13 @@ pub struct Tuning {
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
     pub max_request_bytes: usize,
-    /// Replaces [`Config::default_group`].
+    /// The default group, if it is not given by its id. This setting overrides [`Config::default_group`].
     pub default_group: Option<DefaultGroup>,
-    /// Added to the port of each group.
+    /// The number that this node adds to each group's own client port.
     pub group_port_offset: u16,
     /// The settings of a node that acts as one etcd member. `None` for an ordinary node.
     pub etcd: Option<EtcdMember>,
-    /// The node's failure domain; empty: none was given.
+    /// The node's failure domain, such as a rack. It is empty if none was given.
     pub zone: String,
     /// The Raft addresses of the nodes through which this node joins the cluster.
     pub join: Vec<PeerAddress>,
